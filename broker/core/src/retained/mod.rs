@@ -15,6 +15,8 @@ use crate::shard::Once;
 use crate::topic::{Filter, Name, Names};
 use written::Written;
 
+/// Most writes in one entry. A node proposes one entry at a time, so it awaits the outcomes of no more than these.
+pub const MAX_WRITES: usize = 128;
 /// Most messages in a slice.
 const SLICE_MESSAGES: usize = 64;
 /// Bytes of messages from which on a slice ends.
@@ -86,8 +88,7 @@ pub struct Write {
 /// Result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The message was stored or deleted. Also the answer to a repetition, even if the first write was
-    /// [`Full`](Self::Full).
+    /// The message was stored or deleted. Also the answer to a repetition of such a write.
     Stored,
     /// The message does not fit into the bytes that are allowed for retained messages. Nothing changed.
     Full,
@@ -121,13 +122,37 @@ pub struct Message {
 }
 
 /// Value of a row `p`: the newest epoch of a node and the number of its last write.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Sender {
     /// Newest epoch of which the node has sent a write.
     #[serde(with = "covey_types::zero_is_none")]
     epoch: Option<NodeEpoch>,
     /// Number of the last write of that epoch.
     last: u64,
+    /// Numbers among the last [`MAX_WRITES`] that did not fit. They follow the other fields if there are any; earlier versions
+    /// do not read that far.
+    #[serde(skip)]
+    refused: BTreeSet<u64>,
+}
+
+impl Sender {
+    fn encode(&self) -> Vec<u8> {
+        if self.refused.is_empty() { rows::encode(self) } else { rows::encode(&(self, &self.refused)) }
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (sender, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        if rest.is_empty() { Some(sender) } else { Some(Self { refused: postcard::from_bytes(rest).ok()?, ..sender }) }
+    }
+
+    /// Notes the outcome of the next write.
+    fn advance(&mut self, outcome: Outcome) {
+        self.last += 1;
+        self.refused.remove(&self.last.saturating_sub(MAX_WRITES as u64));
+        if outcome == Outcome::Full {
+            self.refused.insert(self.last);
+        }
+    }
 }
 
 /// State of the retained group.
@@ -217,21 +242,26 @@ impl RetainedState {
             return Outcome::Stale;
         }
         if epoch > sender.epoch {
-            *sender = Sender { epoch, last: 0 };
+            *sender = Sender { epoch, ..Sender::default() };
         }
         let once = write.once.take();
         let repeated =
             once.as_ref().and_then(|once| self.written.index_of(once)).map(|index| Outcome::Repeated { index });
         if write.number <= sender.last {
-            return repeated.unwrap_or(Outcome::Stored);
+            let first = if sender.refused.contains(&write.number) { Outcome::Full } else { Outcome::Stored };
+            return repeated.unwrap_or(first);
         }
         if write.number > sender.last + 1 {
             return Outcome::Gap { expected: sender.last + 1 };
         }
-        sender.last = write.number;
-        rows.put(rows::key(b'p', &[write.node.get()]), rows::encode(&*sender));
-        let Ok(name) = write.topic.parse::<Name>() else { return Outcome::Stored };
-        let outcome = repeated.unwrap_or_else(|| self.store(index, name, write, limit, rows));
+        let node = write.node;
+        let (outcome, once) = match write.topic.parse() {
+            Ok(name) => (repeated.unwrap_or_else(|| self.store(index, name, write, limit, rows)), once),
+            Err(_) => (Outcome::Stored, None),
+        };
+        let sender = self.senders.entry(node).or_default();
+        sender.advance(outcome);
+        rows.put(rows::key(b'p', &[node.get()]), sender.encode());
         if let (Outcome::Stored, Some(once)) = (outcome, once) {
             self.written.note(once, index, rows);
         }
@@ -290,8 +320,8 @@ impl RetainedState {
             match kind {
                 b'm' => state.time = rows::decode(kind, &value)?,
                 b'p' => {
-                    let [node] = rows::numbers(&key).ok_or(unreadable)?;
-                    state.senders.insert(NodeId::new(node), rows::decode(kind, &value)?);
+                    let ([node], sender) = rows::numbers(&key).zip(Sender::decode(&value)).ok_or(unreadable)?;
+                    state.senders.insert(NodeId::new(node), sender);
                 }
                 b'o' => {
                     let name = key.get(1..).and_then(|name| std::str::from_utf8(name).ok()).ok_or(unreadable)?;

@@ -108,6 +108,24 @@ fn a_full_group_refuses_and_keeps_what_it_has() {
 }
 
 #[test]
+fn an_entry_that_is_proposed_again_is_refused_where_it_was_before() {
+    let (mut state, mut rows) = (RetainedState::new(0), BTreeMap::new());
+    let entry = |first: u64| {
+        let topic = |number| if number == 2 { "fits" } else { "large" };
+        let writes = (first..).take(MAX_WRITES).map(|number| write(number, topic(number), topic(number).as_bytes()));
+        Entry { time: 0, recovered: false, limit: Some(MESSAGE_OVERHEAD + 4), writes: writes.collect() }
+    };
+    let outcomes = state.apply(1, entry(1), &mut rows);
+    assert_eq!(outcomes[..3], [Outcome::Full, Outcome::Stored, Outcome::Full]);
+    let mut state = RetainedState::restore(0, rows.clone()).unwrap();
+    assert_eq!(state.apply(2, entry(1), &mut rows), outcomes);
+    let first_format: (u64, u64) = rows::decode(b'p', &rows[&rows::key(b'p', &[1])]).unwrap();
+    assert_eq!(first_format, (1, 128));
+    state.apply(3, entry(129), &mut rows);
+    assert_eq!(state.senders[&NodeId::new(1)].refused.len(), MAX_WRITES);
+}
+
+#[test]
 fn replicas_with_different_configurations_judge_by_the_limit_of_the_entry() {
     let writes = vec![write(1, "a", b"1"), write(2, "b", b"2")];
     let bytes = Entry { time: 0, recovered: false, limit: Some(MESSAGE_OVERHEAD + 1), writes }.encode();

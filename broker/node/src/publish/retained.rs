@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_core::retained::{Entry, Message, Outcome, Write};
+use covey_core::retained::{Entry, MAX_WRITES, Message, Outcome, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name};
 use covey_raft::RaftGroups;
@@ -19,8 +19,6 @@ use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
 use crate::state::RetainedReplica;
 
-/// Most writes in one entry.
-const MAX_BATCH: usize = 128;
 /// Most bytes in one entry, unless a single message is larger: an entry that exceeds the message limit between nodes
 /// would block the group.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -261,7 +259,7 @@ fn take_batch(first: Job, jobs: &mut mpsc::UnboundedReceiver<Job>) -> (Vec<Job>,
     let mut bytes = first.0.body.len();
     let mut topics = HashSet::from([first.0.topic.clone()]);
     let mut batch = vec![first];
-    while batch.len() < MAX_BATCH {
+    while batch.len() < MAX_WRITES {
         match jobs.try_recv() {
             Ok(job)
                 if job.0.epoch == epoch
