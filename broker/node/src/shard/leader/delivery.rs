@@ -15,7 +15,7 @@ use crate::shard::link::LinkId;
 use crate::shard::wire::{FromShard, HeldSession, Item};
 
 /// Most unacknowledged deliveries of one session.
-const MAX_WINDOW: u16 = 128;
+pub(super) const MAX_WINDOW: u16 = 128;
 /// Bytes of unacknowledged deliveries of one session from which on nothing more is sent.
 const MAX_UNACKNOWLEDGED_BYTES: usize = 1 << 20;
 
@@ -36,6 +36,8 @@ struct Outgoing {
     unacknowledged: BTreeMap<InboxSeq, usize>,
     /// Sum of the bytes in `unacknowledged`.
     bytes: usize,
+    /// QoS 2 messages that were delivered as if a former leader had sent them. It cannot have sent more than [`MAX_WINDOW`].
+    inherited: u16,
 }
 
 /// Deliveries of all sessions in one term.
@@ -111,6 +113,7 @@ impl Deliveries {
                     next: session.inbox.head(),
                     unacknowledged: BTreeMap::new(),
                     bytes: 0,
+                    inherited: 0,
                 },
             );
         }
@@ -196,8 +199,10 @@ impl Deliveries {
             }
             outgoing.next = sequence.next();
             let sent = self.sent.before(id, session, sequence, slot);
-            match item(sequence, slot, sent, self.now, state, rows) {
+            let is_inherited = sent.may_hold_packet_id(slot) && outgoing.inherited < MAX_WINDOW;
+            match item(sequence, slot, if is_inherited { Sent::Yes } else { sent }, self.now, state, rows) {
                 Ok(Some(item)) => {
+                    outgoing.inherited += u16::from(is_inherited);
                     let size = item.body.as_ref().map_or(0, Bytes::len);
                     outgoing.unacknowledged.insert(sequence, size);
                     outgoing.bytes += size;
@@ -302,6 +307,8 @@ mod tests {
         owner: OwnerEpoch,
         connections: u64,
         published: u64,
+        /// QoS of the messages that are published.
+        qos: QoS,
     }
 
     impl World {
@@ -309,10 +316,17 @@ mod tests {
         fn new(window: u16) -> Self {
             let state = ShardState::default();
             let deliveries = Deliveries::new(&state);
-            let mut world = Self { state, deliveries, owner: OwnerEpoch::FIRST, connections: 0, published: 0 };
+            let mut world = Self {
+                state,
+                deliveries,
+                owner: OwnerEpoch::FIRST,
+                connections: 0,
+                published: 0,
+                qos: QoS::AtLeastOnce,
+            };
             assert_eq!(world.connect(window), []);
             let options =
-                Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+                Options { qos: QoS::ExactlyOnce, no_local: false, retain_as_published: false, identifier: None };
             let subscriptions = vec![Subscription { filter: "a".into(), options, retained: WantRetained::Never }];
             let owner = world.owner;
             world.apply(Operation::Subscribe { client: "c".into(), owner, subscriptions });
@@ -352,7 +366,7 @@ mod tests {
                 let sender = SenderSeq { node, epoch: NodeEpoch::FIRST, number, floor: number };
                 let publication = Publication {
                     topic: "a".into(),
-                    qos: QoS::AtLeastOnce,
+                    qos: self.qos,
                     retain: false,
                     publisher: None,
                     expiry,
@@ -409,6 +423,18 @@ mod tests {
         world.deliveries = Deliveries::new(&world.state);
         world.deliveries.advance(11_000);
         assert_eq!(world.connect(9), [], "a new leader does not know that it was sent");
+    }
+
+    #[test]
+    fn a_new_leader_completes_the_expired_qos_2_deliveries_that_may_have_begun_4_3_3_7() {
+        let mut world = World { qos: QoS::ExactlyOnce, ..World::new(MAX_WINDOW) };
+        let begun = world.publish(200, Some(10));
+        world.deliveries = Deliveries::new(&world.state);
+        world.deliveries.advance(11_000);
+        let again: Vec<_> = begun.into_iter().map(|item| Item { dup: true, expiry: Some(0), ..item }).collect();
+        assert_eq!(world.connect(MAX_WINDOW), again);
+        assert_eq!(world.acknowledge(&again), []);
+        assert_eq!(world.deliveries.take_expired(), 72, "these were behind the window");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use covey_core::shard::{Body, Operation, Session, SessionId, ShardState, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 
-use super::delivery::ReadRow;
+use super::delivery::{MAX_WINDOW, ReadRow};
 use super::sent::{Sent, SentMessages};
 
 /// Budget of a turn. A message costs 1; reading it from its row costs [`ROW_COST`] and 1 per KiB more.
@@ -33,10 +33,12 @@ struct Pass {
     next: InboxSeq,
     /// Shard time in milliseconds at which the first message before `next` expires.
     due: u64,
+    /// Sequence number from which on no former leader has sent a QoS 2 message; `None` before the first turn.
+    first_unsent: Option<InboxSeq>,
 }
 
 impl Pass {
-    const NEW: Self = Self { next: InboxSeq::FIRST, due: NEVER };
+    const NEW: Self = Self { next: InboxSeq::FIRST, due: NEVER, first_unsent: None };
 }
 
 /// What a turn reads, and what is left of its budget.
@@ -89,10 +91,19 @@ impl<R: ReadRow> Turn<'_, R> {
     /// Returns expired messages of one inbox, oldest first.
     fn search(&mut self, id: SessionId, session: &Session, pass: &mut Pass) -> Vec<InboxSeq> {
         let (sent, now) = (self.sent, self.now);
+        // A former leader has sent no more QoS 2 messages than a window holds.
+        let oldest = session.inbox.from(InboxSeq::FIRST).take(BUDGET);
+        let mut held =
+            oldest.filter(|(sequence, slot)| sent.before(id, session, *sequence, slot).may_hold_packet_id(slot));
+        let first_unsent = *pass.first_unsent.get_or_insert_with(|| {
+            held.nth(usize::from(MAX_WINDOW)).map_or(session.profile.dup_below, |(sequence, _)| sequence)
+        });
         // A delivery that has begun is completed ([MQTT-4.3.3-7]).
         let unsent = |from| {
-            let slots = session.inbox.from(from);
-            slots.filter(|(sequence, slot)| !slot.received && sent.before(id, session, *sequence, slot) != Sent::Yes)
+            session.inbox.from(from).filter(|(sequence, slot)| {
+                let sent = sent.before(id, session, *sequence, slot);
+                !slot.received && sent != Sent::Yes && (*sequence >= first_unsent || !sent.may_hold_packet_id(slot))
+            })
         };
         let mut expired = Vec::new();
         if pass.due <= now {
@@ -156,20 +167,20 @@ mod tests {
     }
 
     /// Returns a shard after a restart, with an offline session whose inbox is full of messages with these expiries.
-    fn full(expiries: &[Option<u32>]) -> (ShardState, Disk) {
+    fn full(qos: QoS, expiries: &[Option<u32>]) -> (ShardState, Disk) {
         let (node, epoch, owner) = (NodeId::new(1), NodeEpoch::FIRST, OwnerEpoch::FIRST);
         let limits = Limits { messages: expiries.len().try_into().unwrap(), bytes: 1 << 30, subscriptions: 1 };
         let (client, principal, connection) = ("c".into(), "p".into(), ConnectionId::new(1));
         let claim =
             Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 600, will: None, limits };
-        let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+        let options = Options { qos, no_local: false, retain_as_published: false, identifier: None };
         let subscriptions = vec![Subscription { filter: "a".into(), options, retained: WantRetained::Never }];
         let mut operations =
             vec![Operation::Claim(claim), Operation::Subscribe { client: "c".into(), owner, subscriptions }];
         for (number, expiry) in (1..).zip(expiries) {
             let publication = Publication {
                 topic: "a".into(),
-                qos: QoS::AtLeastOnce,
+                qos,
                 retain: false,
                 publisher: None,
                 expiry: *expiry,
@@ -188,7 +199,7 @@ mod tests {
 
     #[test]
     fn expired_messages_are_found_anywhere_in_an_inbox_never_early_and_within_a_budget() {
-        let (mut state, mut disk) = full(&[Some(10), None, Some(20), None].repeat(750));
+        let (mut state, mut disk) = full(QoS::AtLeastOnce, &[Some(10), None, Some(20), None].repeat(750));
         let (mut expiry, sent) = (Expiry::default(), SentMessages::new(&state));
         for (time, left) in [(9999, 3000), (10_000, 2250), (20_000, 1500)] {
             for turn in 0..6 {
@@ -202,11 +213,16 @@ mod tests {
 
     #[test]
     fn an_expired_message_that_was_sent_keeps_its_place() {
-        let (state, disk) = full(&[Some(1); 2]);
+        let (state, disk) = full(QoS::AtLeastOnce, &[Some(1); 2]);
         let mut sent = SentMessages::new(&state);
         sent.note(1, InboxSeq::new(1), &state);
         let expected =
             Operation::DropExpired { session: 1, owner: OwnerEpoch::FIRST, sequences: vec![InboxSeq::new(1)] };
         assert_eq!(Expiry::default().search(&state, &disk, &sent, 1000), [expected]);
+        let (state, disk) = full(QoS::ExactlyOnce, &[Some(1); 129]);
+        let of_new_leader = SentMessages::new(&state);
+        let expected =
+            Operation::DropExpired { session: 1, owner: OwnerEpoch::FIRST, sequences: vec![InboxSeq::new(128)] };
+        assert_eq!(Expiry::default().search(&state, &disk, &of_new_leader, 1000), [expected]);
     }
 }

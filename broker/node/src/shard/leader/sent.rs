@@ -23,6 +23,14 @@ pub(super) enum Sent {
     Yes,
 }
 
+impl Sent {
+    /// Returns whether the client may hold the packet id of the message although this leader has not sent it. Without a PUBREL
+    /// it would take the next message with that id for a repetition, and drop it ([MQTT-4.3.3-10]).
+    pub(super) fn may_hold_packet_id(self, slot: &Slot) -> bool {
+        self == Self::Perhaps && slot.qos == QoS::ExactlyOnce && !slot.received
+    }
+}
+
 /// What was sent to the sessions in one term.
 #[derive(Debug, Default)]
 pub(super) struct SentMessages {
