@@ -145,6 +145,11 @@ pub enum Operation {
     /// Proposed by the leader, which reads their expiry. `sequences` ascend; those that are not in the inbox or have their
     /// PUBREC are skipped. Outcomes: [`Outcome::Done`], or `Stale` if `owner` is not the last owner or is connected.
     DropExpired { session: SessionId, owner: OwnerEpoch, sequences: Vec<InboxSeq> },
+    /// Drops the exactly-once keys that were unused for the longest time, until those of wills and those of QoS 2 publishers
+    /// are each charged at most `keep_bytes`.
+    ///
+    /// Proposed by the leader when there are too many, and written by a recovery. Outcome: [`Outcome::Done`].
+    ForgetKeys { keep_bytes: u64 },
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.

@@ -8,16 +8,13 @@ use covey_types::OwnerEpoch;
 use serde::{Deserialize, Serialize};
 
 use super::bodies::Body;
-use super::command::{Enqueue, Once, Outcome, Publication, SenderSeq};
+use super::command::{Enqueue, Outcome, Publication, SenderSeq};
 use super::session::{SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
 use crate::subscriptions::{self, Match};
 use crate::topic::{Filter, Name};
 
-/// Milliseconds of shard time after which unused exactly-once state is dropped: a week, the default of
-/// `sessions.expiryMax`.
-const ONCE_KEPT: u64 = 168 * 3600 * 1000;
 /// Bytes that a queued message is charged besides its body and topic.
 const SLOT_BYTES: usize = 64;
 
@@ -58,7 +55,7 @@ impl ShardState {
             return answer;
         }
         if let Some(once) = &publication.once
-            && self.is_repeated(once, rows)
+            && self.keys.is_repeated(once, self.header.time, rows)
         {
             // The message was counted before, perhaps under another sender. Its true count is not kept.
             return Outcome::Enqueued { matched: 1, accepted: 1 };
@@ -74,7 +71,7 @@ impl ShardState {
             self.senders.entry(sender.node).or_default().rejected.insert(sender.number);
             // No inbox has the message, so a resend by the publisher is not a repetition.
             if let Some(once) = once {
-                self.forget_once(&once, rows);
+                self.keys.forget(&once, rows);
             }
         }
         Outcome::Enqueued { matched, accepted }
@@ -104,36 +101,6 @@ impl ShardState {
         }
         sender.last = next.number;
         None
-    }
-
-    /// Records the number and returns whether it was recorded before, or is below the key's floor.
-    fn is_repeated(&mut self, once: &Once, rows: &mut dyn Rows) -> bool {
-        let now = self.header.time;
-        let seen = self.seen.entry(once.key.clone()).or_default();
-        seen.used = now;
-        let repeated = seen.window.is_repeated(once.number, once.floor);
-        rows.put(once_key(&once.key), rows::encode(&*seen));
-        self.forget_seen(now, rows);
-        repeated
-    }
-
-    /// Removes the number of a message that no inbox took.
-    fn forget_once(&mut self, once: &Once, rows: &mut dyn Rows) {
-        if let Some(seen) = self.seen.get_mut(&once.key) {
-            seen.window.forget(once.number);
-            rows.put(once_key(&once.key), rows::encode(&*seen));
-        }
-    }
-
-    /// Drops state that is older than [`ONCE_KEPT`], at most 16 keys per call, to bound the work of an entry.
-    fn forget_seen(&mut self, now: u64, rows: &mut dyn Rows) {
-        let old = |seen: &super::state::Seen| seen.used.saturating_add(ONCE_KEPT) < now;
-        let gone: Vec<Box<str>> =
-            self.seen.iter().filter(|(_, seen)| old(seen)).map(|(key, _)| key.clone()).take(16).collect();
-        for key in gone {
-            self.seen.remove(&key);
-            rows.delete(once_key(&key));
-        }
     }
 
     /// Returns the sessions and shares with a match at QoS 1 or 2, each once.
@@ -260,11 +227,4 @@ impl ShardState {
     fn is_of(&self, id: SessionId, client: Option<&str>) -> bool {
         client.is_some() && self.sessions.get(&id).map(|session| &*session.profile.client) == client
     }
-}
-
-/// Returns the key of the row with the exactly-once state of `key`.
-pub(super) fn once_key(key: &str) -> Vec<u8> {
-    let mut row = vec![b'o'];
-    row.extend_from_slice(key.as_bytes());
-    row
 }

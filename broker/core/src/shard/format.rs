@@ -6,9 +6,10 @@ use bytes::Bytes;
 use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 
+use super::keys::Seen;
 use super::session::{Awaiting, Receiving};
 use super::share::Common;
-use super::state::{Header, Seen, Sender};
+use super::state::{Header, Sender};
 use super::*;
 use crate::dedup::Window;
 use crate::format::{Samples, stored};
@@ -183,6 +184,7 @@ fn shares(samples: &mut Samples) {
     samples.add("Operation.HasSubscription", &Operation::HasSubscription { client: client(), filter: share() });
     let (owner, sequences) = (OwnerEpoch::new(1101), vec![InboxSeq::new(1102)]);
     samples.add("Operation.DropExpired", &Operation::DropExpired { session: 1100, owner, sequences });
+    samples.add("Operation.ForgetKeys", &Operation::ForgetKeys { keep_bytes: 1103 });
     samples.add("row.g", &Common { text: share(), limits: LIMITS, joined: 1089 });
     let member = Member {
         owner: OwnerEpoch::new(1090),

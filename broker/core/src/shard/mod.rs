@@ -14,6 +14,7 @@ mod acknowledge;
 mod bodies;
 mod command;
 mod enqueue;
+mod keys;
 mod restore;
 mod session;
 mod share;

@@ -113,7 +113,7 @@ impl ShardState {
             }
             b'o' => {
                 let name = key.get(1..).and_then(|name| std::str::from_utf8(name).ok()).ok_or(unreadable)?;
-                self.seen.insert(name.into(), rows::decode(kind, value)?);
+                self.keys.insert(name.into(), rows::decode(kind, value)?);
             }
             b'i' => {
                 let [id, sequence] = rows::numbers(key).ok_or_else(|| unreadable.clone())?;

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::bodies::Bodies;
 use super::command::{Claim, Claimed, End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
+use super::keys::Keys;
 use super::session::{Holder, Profile, Session, SessionId};
 use super::share::{Share, ShareId};
-use crate::dedup::Window;
 use crate::live_copies::LiveCopies;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{Options, QosCounts};
@@ -48,15 +48,6 @@ pub(super) struct Sender {
     pub(super) last: u64,
     /// Numbers of that epoch that no inbox took, at or above the sender's floor.
     pub(super) rejected: BTreeSet<u64>,
-}
-
-/// Value of a row `o`: exactly-once state of one key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Seen {
-    /// Numbers that were seen.
-    pub(super) window: Window,
-    /// Shard time of the last use, in milliseconds.
-    pub(super) used: u64,
 }
 
 /// Work that an entry causes for the shard's leader. Followers discard it.
@@ -100,7 +91,7 @@ pub struct ShardState {
     /// Sequence numbers and ended epochs, by sending node.
     pub(super) senders: BTreeMap<NodeId, Sender>,
     /// Exactly-once state, by key.
-    pub(super) seen: BTreeMap<Box<str>, Seen>,
+    pub(super) keys: Keys,
     /// Wills to be published, by number.
     pub(super) wills: BTreeMap<u64, Will>,
     /// Effects since the last `take_effects`.
@@ -159,6 +150,10 @@ impl ShardState {
             Operation::Dismiss { share, client, joined } => self.dismiss(share, &client, joined, rows),
             Operation::AcknowledgeShared { share, sequences, .. } => self.acknowledge_shared(share, &sequences, rows),
             Operation::DropExpired { session, owner, sequences } => self.drop_expired(session, owner, &sequences, rows),
+            Operation::ForgetKeys { keep_bytes } => {
+                self.keys.shrink_to(keep_bytes, self.header.time, rows);
+                Outcome::Done
+            }
             Operation::HasSubscription { client, filter } => {
                 let session = self.session_of(&client).map(|(_, session)| session);
                 Outcome::Known(session.is_some_and(|session| session.profile.subscriptions.contains_key(&filter)))

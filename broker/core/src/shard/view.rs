@@ -16,6 +16,11 @@ impl ShardState {
         self.header.time
     }
 
+    /// Returns the bytes that the exactly-once keys of wills or those of QoS 2 publishers are charged, whichever is more.
+    pub fn key_bytes(&self) -> u64 {
+        self.keys.bytes()
+    }
+
     /// Returns the effects since the last call, in the order in which they occurred.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)

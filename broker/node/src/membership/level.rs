@@ -13,7 +13,7 @@ use super::Membership;
 use crate::network::Reports;
 
 /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 1;
+pub(super) const OWN: u32 = 2;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -24,7 +24,12 @@ pub(crate) struct FormatLevel(Arc<AtomicU32>);
 impl FormatLevel {
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {
-        self.get() >= OWN
+        self.is_at_least(OWN)
+    }
+
+    /// Returns whether all members apply the entries of this level.
+    pub(crate) fn is_at_least(&self, level: u32) -> bool {
+        self.get() >= level
     }
 
     pub(super) fn get(&self) -> u32 {

@@ -5,7 +5,7 @@ use std::io;
 
 use covey_contract::config::Config;
 use covey_core::meta::Command;
-use covey_core::retained;
+use covey_core::{retained, shard};
 use covey_log::segment::Log;
 use covey_raft::{Member, take_over};
 use covey_types::{GroupId, ShardId};
@@ -22,12 +22,16 @@ use super::Identity;
 pub fn recover<'a>(config: &'a Config, identity: &'a Identity, log: &'a Log) -> BoxFuture<'a, io::Result<()>> {
     Box::pin(async move {
         let node = identity.node();
-        let shards = ShardId::all(config.cluster.shards).map(GroupId::shard);
-        let groups: Vec<GroupId> = [GroupId::META, GroupId::RETAINED].into_iter().chain(shards).collect();
-        let commands = BTreeMap::from([
+        let mut commands = BTreeMap::from([
             (GroupId::META, Command::Recover { survivor: node }.encode()),
             (GroupId::RETAINED, retained::Entry { time: 0, recovered: true, limit: None, writes: vec![] }.encode()),
         ]);
+        // A shard that has lost entries gives out the numbers of wills and QoS 2 publishes again. The others must not take these
+        // for repetitions.
+        let forget =
+            shard::Entry { time: 0, operations: vec![shard::Operation::ForgetKeys { keep_bytes: 0 }] }.encode();
+        commands.extend(ShardId::all(config.cluster.shards).map(|shard| (GroupId::shard(shard), forget.clone())));
+        let groups: Vec<GroupId> = commands.keys().copied().collect();
         take_over(log, node, Member { ordinal: identity.ordinal() }, &groups, &commands).await
     })
 }

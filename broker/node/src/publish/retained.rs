@@ -220,7 +220,7 @@ impl RetainedMessages {
     /// Returns whether all members read exactly-once keys. A stored key proves it before their reports do, which matters after a
     /// restart: pending wills are published at once.
     fn may_write_keys(&self) -> bool {
-        self.format_level.is_current() || self.replica.state.read().has_keys()
+        self.format_level.is_at_least(1) || self.replica.state.read().has_keys()
     }
 
     /// Encodes an entry with the present group time and the limit of this node.

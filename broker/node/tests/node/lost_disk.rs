@@ -8,6 +8,7 @@ use covey_node::Obsolete;
 use covey_types::{GroupId, Ordinal};
 use futures::future::join_all;
 
+use crate::client::Client;
 use crate::test_cluster::{TestCluster, filter, message, receive, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
@@ -176,4 +177,22 @@ async fn an_older_copy_of_a_disk_is_refused_also_by_a_node_that_was_restarted() 
     cluster.all_serve().await;
     cluster.settled().await;
     all_arrive(&cluster, 1, 10).await;
+}
+
+/// The disk has missed the PUBREL, so the next publish with the packet id gets the number of the one before.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_recovery_a_new_qos_2_publish_is_not_taken_for_a_repetition() {
+    let mut cluster = TestCluster::formed(1).await;
+    let (mut worker, mut publisher) = (Client::new("worker", &[0]), Client::new("publisher", &[0]));
+    worker.subscribe(&cluster, "jobs").await;
+    assert_eq!(publisher.publish(&cluster, message("jobs", "before"), 7).await, Published::Accepted);
+    worker.move_to(&[0]);
+    publisher.move_to(&[0]);
+    cluster.stop(0).await;
+    cluster.recover(0).await;
+    for (payload, packet) in [("after", 7), ("last", 8)] {
+        assert_eq!(publisher.publish(&cluster, message("jobs", payload), packet).await, Published::Accepted);
+    }
+    worker.take_until(&cluster, "last").await;
+    assert_eq!(worker.taken, ["before", "after", "last"]);
 }

@@ -384,6 +384,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         (client, owner).prop_map(|(client, owner)| Operation::WillDue { client: client.into(), owner }),
         (1_u64..3, 1_u64..3)
             .prop_map(|(node, epoch)| Operation::NodeDown { node: NodeId::new(node), epoch: NodeEpoch::new(epoch) }),
+        (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
         share::any_operation(),
     ]
 }

@@ -12,6 +12,8 @@ use crate::shard::link::LinkId;
 /// If an entry has no result within this time, the leader drops its state and closes all links, so that nodes resend.
 /// Resends are deduplicated.
 const ENTRY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most bytes of the exactly-once keys of wills, and of those of QoS 2 publishers: about 50,000 each.
+const MAX_KEY_BYTES: u64 = 16 << 20;
 
 impl Leader {
     /// Publishes the queued wills whose publishing has not begun.
@@ -36,7 +38,7 @@ impl Leader {
     }
 
     /// Proposes the end of expired sessions and the wills that are due; again each second until applied, which is
-    /// idempotent. Continues the search for expired messages.
+    /// idempotent. Continues the search for expired messages, and bounds the exactly-once keys.
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
         let state = self.replica.state.lock();
@@ -50,7 +52,10 @@ impl Leader {
                 if is_expired { Operation::Expire { client, owner } } else { Operation::WillDue { client, owner } };
             term.batch.push(due, Waiter::None);
         }
-        if self.format_level.is_current() {
+        if self.format_level.is_at_least(2) && state.key_bytes() > MAX_KEY_BYTES {
+            term.batch.push(Operation::ForgetKeys { keep_bytes: MAX_KEY_BYTES }, Waiter::None);
+        }
+        if self.format_level.is_at_least(1) {
             for operation in term.expiry.search(&state, &term.rows, term.deliveries.sent(), now) {
                 term.batch.push(operation, Waiter::None);
             }

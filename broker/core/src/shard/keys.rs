@@ -1,0 +1,177 @@
+//! Exactly-once keys of a shard: which wills and QoS 2 publishes it has queued.
+//!
+//! Invariants: the work for a message does not grow with the number of keys, and every replica forgets the same keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::command::Once;
+use crate::dedup::Window;
+use crate::rows::{self, Rows};
+
+/// Milliseconds of shard time after which an unused key is dropped: a week, the default of `sessions.expiryMax`.
+const KEPT: u64 = 168 * 3600 * 1000;
+/// Most keys of that age that one message drops, to bound the work of an entry.
+const DROPPED_PER_MESSAGE: usize = 16;
+/// Bytes that a key is charged besides its text and numbers.
+const KEY_BYTES: usize = 288;
+/// Bytes that a number is charged.
+const NUMBER_BYTES: usize = 16;
+
+/// Value of a row `o`: exactly-once state of one key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Seen {
+    /// Numbers that were seen.
+    pub(super) window: Window,
+    /// Shard time of the last use, in milliseconds.
+    pub(super) used: u64,
+}
+
+/// The keys of a shard. Each is either in `by_use` of its kind or in `old`.
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    seen: BTreeMap<Arc<str>, Seen>,
+    /// Wills and QoS 2 publishers. They are bounded apart: an outage causes many wills just when publishers repeat their messages.
+    kinds: [Kind; 2],
+    /// Keys that were unused for [`KEPT`]. All versions drop them in the order of their text.
+    old: BTreeSet<Arc<str>>,
+}
+
+/// The keys of one kind.
+#[derive(Debug, Default)]
+struct Kind {
+    /// Keys by the time of their last use.
+    by_use: BTreeSet<(u64, Arc<str>)>,
+    /// Bytes that the keys are charged.
+    bytes: u64,
+}
+
+impl Keys {
+    /// Records the number at shard time `now`, and returns whether it was recorded before or is below the key's floor.
+    pub(super) fn is_repeated(&mut self, once: &Once, now: u64, rows: &mut dyn Rows) -> bool {
+        let mut seen = Seen { used: now, ..self.take(&once.key).unwrap_or_default() };
+        let is_repeated = seen.window.is_repeated(once.number, once.floor);
+        self.write(&once.key, seen, rows);
+        self.age(now);
+        for _ in 0..DROPPED_PER_MESSAGE {
+            let Some(key) = self.old.pop_first() else { break };
+            self.delete(&key, rows);
+        }
+        is_repeated
+    }
+
+    /// Removes the number of a message that no inbox took.
+    pub(super) fn forget(&mut self, once: &Once, rows: &mut dyn Rows) {
+        if let Some(mut seen) = self.take(&once.key) {
+            seen.window.forget(once.number);
+            self.write(&once.key, seen, rows);
+        }
+    }
+
+    /// Drops the keys that were unused for the longest time, until those of each kind are charged at most `bytes`.
+    pub(super) fn shrink_to(&mut self, bytes: u64, now: u64, rows: &mut dyn Rows) {
+        // A replica that was restarted has none in `old` yet.
+        self.age(now);
+        while let Some(kind) = self.kinds.iter_mut().find(|kind| kind.bytes > bytes)
+            && let Some(key) = self.old.pop_first().or_else(|| kind.by_use.pop_first().map(|(_, key)| key))
+        {
+            self.delete(&key, rows);
+        }
+    }
+
+    /// Returns the bytes that the larger kind is charged.
+    pub(super) fn bytes(&self) -> u64 {
+        self.kinds.iter().map(|kind| kind.bytes).max().unwrap_or_default()
+    }
+
+    /// Adds a key that is not there, without writing its row.
+    pub(super) fn insert(&mut self, key: Arc<str>, seen: Seen) {
+        let kind = self.kind_of(&key);
+        kind.bytes += size(&key, &seen);
+        kind.by_use.insert((seen.used, key.clone()));
+        self.seen.insert(key, seen);
+    }
+
+    fn kind_of(&mut self, key: &str) -> &mut Kind {
+        let [wills, publishers] = &mut self.kinds;
+        if key.starts_with("w:") { wills } else { publishers }
+    }
+
+    fn age(&mut self, now: u64) {
+        for Kind { by_use, .. } in &mut self.kinds {
+            while by_use.first().is_some_and(|(used, _)| used.saturating_add(KEPT) < now) {
+                self.old.extend(by_use.pop_first().map(|(_, key)| key));
+            }
+        }
+    }
+
+    fn write(&mut self, key: &str, seen: Seen, rows: &mut dyn Rows) {
+        rows.put(row_key(key), rows::encode(&seen));
+        self.insert(key.into(), seen);
+    }
+
+    fn delete(&mut self, key: &str, rows: &mut dyn Rows) {
+        self.take(key);
+        rows.delete(row_key(key));
+    }
+
+    fn take(&mut self, key: &str) -> Option<Seen> {
+        let (key, seen) = self.seen.remove_entry(key)?;
+        self.old.remove(&key);
+        let kind = self.kind_of(&key);
+        kind.bytes -= size(&key, &seen);
+        kind.by_use.remove(&(seen.used, key));
+        Some(seen)
+    }
+}
+
+fn size(key: &str, seen: &Seen) -> u64 {
+    (KEY_BYTES + key.len() + NUMBER_BYTES * seen.window.held()) as u64
+}
+
+fn row_key(key: &str) -> Vec<u8> {
+    [b"o", key.as_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn will(number: u64) -> Once {
+        Once { key: format!("w:0:{number:02}").into(), number: 1, floor: 0 }
+    }
+
+    /// Returns 40 keys, of which that with the highest number is the oldest, and their rows.
+    fn forty() -> (Keys, BTreeMap<Vec<u8>, Vec<u8>>) {
+        let (mut keys, mut rows) = (Keys::default(), BTreeMap::new());
+        for time in 0..40 {
+            assert!(!keys.is_repeated(&will(39 - time), time, &mut rows));
+        }
+        (keys, rows)
+    }
+
+    #[test]
+    fn keys_are_dropped_after_a_week_a_few_at_a_time_in_the_order_of_their_text() {
+        let (mut keys, mut rows) = forty();
+        assert!(keys.is_repeated(&will(0), KEPT, &mut rows));
+        assert_eq!(rows.len(), 40);
+        assert!(keys.is_repeated(&will(0), KEPT + 40, &mut rows));
+        assert_eq!(rows.keys().nth(1), Some(&row_key("w:0:17")));
+        assert!(keys.is_repeated(&will(20), KEPT + 40, &mut rows));
+        assert!(keys.is_repeated(&will(20), KEPT + 40, &mut rows));
+        assert_eq!(rows.into_keys().collect::<Vec<_>>(), ["w:0:00", "w:0:20"].map(row_key));
+    }
+
+    #[test]
+    fn the_keys_that_were_unused_for_the_longest_time_make_room_for_their_own_kind() {
+        let (mut keys, mut rows) = forty();
+        assert!(keys.is_repeated(&will(39), 40, &mut rows));
+        assert!(!keys.is_repeated(&Once { key: "q:c:1".into(), ..will(0) }, 0, &mut rows));
+        keys.shrink_to(keys.bytes() / 20, 40, &mut rows);
+        assert_eq!(rows.keys().cloned().collect::<Vec<_>>(), ["q:c:1", "w:0:00", "w:0:39"].map(row_key));
+        keys.shrink_to(0, 40, &mut rows);
+        assert!(rows.is_empty() && keys.seen.is_empty() && keys.bytes() == 0);
+    }
+}
