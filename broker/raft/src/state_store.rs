@@ -208,6 +208,13 @@ impl GroupStore {
         Ok(View { rows: rows.clone(), snapshot: self.store.database.snapshot() })
     }
 
+    /// Has the database move the group's rows from memory to sorted files, in the background.
+    pub(super) fn release_memory(&self) -> Result<(), StoreError> {
+        // fjall hides this method from its documentation, and by itself writes only a full memtable.
+        self.keyspace().rotate_memtable()?;
+        Ok(())
+    }
+
     /// Fsyncs everything that was written so far, of all groups.
     pub(super) fn persist(&self) -> Result<(), StoreError> {
         Ok(self.store.database.persist(PersistMode::SyncAll)?)

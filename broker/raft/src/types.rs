@@ -265,6 +265,8 @@ pub struct Tuning {
     pub snapshot_entries: u64,
     /// ... or after this many bytes of commands, or as many as the last snapshot has if that is more.
     pub snapshot_bytes: u64,
+    /// Time with few new entries after which a burst is over, and a snapshot replaces its entries.
+    pub calm: Duration,
     /// Entries below the snapshot that stay in the log, for replicas that are slightly behind.
     pub keep_entries: u64,
     /// Bytes of segments that a group may hold back from purging; beyond that it makes a snapshot at once.
@@ -282,6 +284,7 @@ impl Default for Tuning {
         Self {
             snapshot_entries: 500_000,
             snapshot_bytes: 128 << 20,
+            calm: Duration::from_secs(15),
             keep_entries: 2_000,
             max_log_behind: 256 << 20,
             check_every: Duration::from_secs(1),

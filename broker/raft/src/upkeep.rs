@@ -1,24 +1,44 @@
 //! Upkeep of state and log: when collected rows are written, when snapshots are made, and how much of the log is purged.
 //!
-//! One task per node checks each group in turn. A snapshot is due after enough entries or bytes since the last one, or
-//! if the group alone holds back old segments. The task makes a snapshot, waits until it is on disk (writing it fsyncs
+//! One task per node checks each group in turn. A snapshot is due after enough entries or bytes since the last one,
+//! if the group alone holds back old segments, or when a burst is over, whose entries would otherwise stay in memory.
+//! The task makes a snapshot, waits until it is on disk (writing it fsyncs
 //! the state first), and only then purges the log up to it, so that a restart or a new replica always finds the rest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_log::segment::Log;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
 
+use super::driver::blocking;
 use super::group::{Group, NodeContext};
 use super::raft::Types;
 use super::types::Tuning;
 
 /// Time that a round waits for a snapshot; a later round continues.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(10);
+/// Bytes of commands below which a burst is not worth a snapshot.
+const BURST_BYTES: u64 = 16 << 10;
+
+/// How far a group was at one moment.
+#[derive(Clone, Copy)]
+struct Position {
+    /// Index of the last applied entry.
+    applied: u64,
+    /// Bytes of commands since the last snapshot.
+    unsaved: u64,
+}
+
+impl Position {
+    fn of(group: &Group) -> Self {
+        Self { applied: *group.progress.applied.borrow(), unsaved: group.progress.unsaved.load(Ordering::Relaxed) }
+    }
+}
 
 /// Runs until the node stops.
 pub(super) async fn run(groups: Vec<Arc<Group>>, log: Log, tuning: Tuning, context: Arc<NodeContext>) {
@@ -53,8 +73,18 @@ async fn write_rows(groups: &[Arc<Group>], tuning: &Tuning, context: &NodeContex
 /// Makes snapshots and purges logs where they are due. Ends when a group has failed.
 async fn purge_logs(groups: &[Arc<Group>], log: &Log, tuning: &Tuning) {
     let mut ticks = ticks(tuning);
+    let positions = || (Instant::now(), groups.iter().map(|group| Position::of(group)).collect::<Vec<_>>());
+    let (mut since, mut before) = positions();
     loop {
         ticks.tick().await;
+        if since.elapsed() >= tuning.calm {
+            for (group, before) in groups.iter().zip(before) {
+                if release_burst(group, before).await.is_err() {
+                    return;
+                }
+            }
+            (since, before) = positions();
+        }
         let pinned: BTreeSet<u16> = log.pinned(tuning.max_log_behind).iter().map(|pin| pin.group).collect();
         for group in groups {
             if look_after(group, tuning, pinned.contains(&group.id.get())).await.is_err() {
@@ -66,12 +96,11 @@ async fn purge_logs(groups: &[Arc<Group>], log: &Log, tuning: &Tuning) {
 
 /// Makes a snapshot of one group and purges its log, if due.
 async fn look_after(group: &Group, tuning: &Tuning, pinned: bool) -> Result<(), Fatal<Types>> {
-    let applied = *group.progress.applied.borrow();
+    let Position { applied, unsaved } = Position::of(group);
     let current = group.snapshots.current();
     let covered = current.as_ref().and_then(|file| file.index());
     let new = applied.saturating_sub(covered.unwrap_or(0));
     let size = tuning.snapshot_bytes.max(current.map_or(0, |file| file.bytes));
-    let unsaved = group.progress.unsaved.load(std::sync::atomic::Ordering::Relaxed);
     let due = new >= tuning.snapshot_entries || unsaved >= size || pinned;
     // A peer that receives a snapshot needs the log above it, unless the disk needs the space.
     let held = group.snapshots.is_sending() && !pinned;
@@ -82,6 +111,24 @@ async fn look_after(group: &Group, tuning: &Tuning, pinned: bool) -> Result<(), 
         snapshot(group, applied).await?;
     }
     purge(group, if pinned { 0 } else { tuning.keep_entries }).await
+}
+
+/// Frees the memory of a group's log and recent rows, if the log is larger than the last snapshot and at most an eighth of it is
+/// newer than `before`. Those newer entries stay, for replicas that are slightly behind.
+async fn release_burst(group: &Group, before: Position) -> Result<(), Fatal<Types>> {
+    let now = Position::of(group);
+    let is_large = now.unsaved >= BURST_BYTES.max(group.snapshots.current().map_or(0, |file| file.bytes));
+    let is_over = now.unsaved.checked_sub(before.unsaved).is_some_and(|new| new <= now.unsaved / 8);
+    if !is_large || !is_over || group.snapshots.is_sending() {
+        return Ok(());
+    }
+    snapshot(group, now.applied).await?;
+    let store = Arc::clone(&group.store);
+    if let Err(error) = blocking(move || store.release_memory()).await {
+        tracing::warn!(group = %group.id, %error, "failed to move recent rows from memory to files");
+    }
+    // openraft purges nothing that the snapshot lacks.
+    group.raft.trigger().purge_log(before.applied).await
 }
 
 /// Makes a snapshot and waits until it covers at least the index.

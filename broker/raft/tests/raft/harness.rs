@@ -141,7 +141,7 @@ fn timing() -> Timing {
 
 /// Thresholds that are never reached.
 pub(crate) fn quiet() -> Tuning {
-    Tuning { check_every: Duration::from_millis(50), ..Tuning::default() }
+    Tuning { check_every: Duration::from_millis(50), calm: Duration::MAX, ..Tuning::default() }
 }
 
 impl TestCluster {

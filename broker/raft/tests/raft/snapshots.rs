@@ -254,3 +254,16 @@ async fn an_idle_group_does_not_pin_the_log() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     cluster.assert_no_fatal();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_entries_of_a_burst_are_purged_when_it_is_over() {
+    let mut cluster = TestCluster::formed(Tuning { calm: Duration::from_millis(500), ..quiet() }).await;
+    cluster.write(OTHER, command(1, 1, 300)).await;
+    cluster.stop(3).await;
+    fill(&cluster, 1, 1, 300).await;
+    purged(&cluster, 50).await;
+    assert_eq!(cluster.cluster(1).status(OTHER).snapshot, 0, "one entry is no burst");
+    cluster.start(3, 2).await;
+    assert_eq!(cluster.converged(GROUP).await.len(), 300);
+    cluster.assert_no_fatal();
+}
