@@ -28,8 +28,7 @@ impl ClientPort {
             let folder = config.paths.listeners.join(&settings.name);
             let has_tls = settings.protocol.has_tls();
             Self {
-                certificate: has_tls
-                    .then(|| Certificate::open(&settings.name, &folder, settings.client_auth, tickets.clone())),
+                certificate: has_tls.then(|| Certificate::open(settings, &folder, tickets.clone())),
                 settings: Arc::new(settings.clone()),
                 clients: ClientCount::default(),
             }

@@ -118,6 +118,12 @@ pub struct ListenerTls {
         {"rule": format!("self.matches('{OBJECT}')"), "message": "tls.secretName must be the name of a Secret"}
     ])))]
     pub secret_name: String,
+    /// Names of up to 7 more Secrets of type kubernetes.io/tls, for other host names. A client gets the first certificate that is valid for the name that it asks for (SNI), and otherwise that of secretName.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 7), inner(length(min = 1, max = 253)), extend("x-kubernetes-validations" = json!([
+        {"rule": format!("self.all(name, name.matches('{OBJECT}'))"), "message": "tls.additionalSecretNames must be names of Secrets"}
+    ])))]
+    pub additional_secret_names: Vec<String>,
     /// Whether clients present a certificate: None (the default), Optional (a wrong one is refused) or Required. A client whose certificate names an MqttUser with authentication.x509 needs no password.
     #[serde(default)]
     pub client_auth: ClientAuth,
@@ -127,6 +133,13 @@ pub struct ListenerTls {
         {"rule": format!("self.matches('{OBJECT}')"), "message": "tls.clientCaSecretName must be the name of a Secret"}
     ])))]
     pub client_ca_secret_name: Option<String>,
+}
+
+impl ListenerTls {
+    /// Returns the names of the Secrets with the listener's certificates, that of the default one first.
+    pub fn secret_names(&self) -> Vec<String> {
+        std::iter::once(&self.secret_name).chain(&self.additional_secret_names).cloned().collect()
+    }
 }
 
 /// Whether clients present a certificate.

@@ -55,6 +55,17 @@ pub const PATH_DATA: &str = "/var/lib/covey";
 pub const TLS_CERT: &str = "tls.crt";
 /// Private key in a TLS directory.
 pub const TLS_KEY: &str = "tls.key";
+/// Chain and key of each certificate in the folder of a listener, the default one first.
+pub const LISTENER_CERTIFICATES: [(&str, &str); 8] = [
+    (TLS_CERT, TLS_KEY),
+    ("tls-1.crt", "tls-1.key"),
+    ("tls-2.crt", "tls-2.key"),
+    ("tls-3.crt", "tls-3.key"),
+    ("tls-4.crt", "tls-4.key"),
+    ("tls-5.crt", "tls-5.key"),
+    ("tls-6.crt", "tls-6.key"),
+    ("tls-7.crt", "tls-7.key"),
+];
 /// Trusted CAs in a TLS directory.
 pub const TLS_CA: &str = "ca.crt";
 /// Revocation lists of the CAs in a Secret.

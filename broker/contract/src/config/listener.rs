@@ -16,6 +16,9 @@ pub struct Listener {
     pub protocol: Protocol,
     /// TCP port of ordinal 0; the node listens on `port + ordinal * peers.portStep`.
     pub port: u16,
+    /// Number of certificates besides the first, for other server names; at most 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub additional_certificates: usize,
     /// Certificates of clients, with TLS.
     #[serde(default, skip_serializing_if = "is_default")]
     pub client_auth: ClientAuth,
@@ -50,6 +53,7 @@ impl Listener {
             name: name.into(),
             protocol: Protocol::Mqtt,
             port,
+            additional_certificates: 0,
             client_auth: ClientAuth::None,
             web_socket: WebSocket::default(),
             proxies: vec![],

@@ -8,7 +8,7 @@
 //! [`Drain`](crate::connection::Drain), or closed at once and counted. Running out of file descriptors slows down
 //! accepting but never ends it.
 
-mod certificate;
+pub(crate) mod certificate;
 mod certificate_names;
 mod proxy;
 mod tickets;

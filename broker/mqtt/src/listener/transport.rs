@@ -7,9 +7,10 @@ use std::sync::Arc;
 use covey_contract::address::Block;
 use covey_contract::config::WebSocket as WebSocketSettings;
 use covey_supervise::caught;
-use tokio::net::TcpStream;
+use rustls::server::Acceptor;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite;
 use tokio_util::either::Either;
@@ -36,8 +37,8 @@ pub struct Transport {
     pub proxies: Vec<Block>,
 }
 
-type Channel = Either<TcpStream, Box<TlsStream<TcpStream>>>;
-type Stream = Either<Channel, Box<WebSocket<Channel>>>;
+type Channel<IO> = Either<IO, Box<TlsStream<IO>>>;
+type Stream<IO> = Either<Channel<IO>, Box<WebSocket<Channel<IO>>>>;
 
 /// Why a socket did not become a stream of packets.
 #[derive(Debug, thiserror::Error)]
@@ -86,9 +87,9 @@ impl Transport {
     }
 
     /// Serves a client from its first byte to the end of its connection.
-    pub(super) async fn serve<N: Sessions, G: Guard>(
+    pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Unpin + Send, N: Sessions, G: Guard>(
         &self,
-        socket: TcpStream,
+        socket: IO,
         mut arrival: Arrival,
         context: Arc<Context<N, G>>,
     ) {
@@ -116,12 +117,12 @@ impl Transport {
 
     /// Makes the handshakes in front of MQTT. Sets the address of the client to that which a proxy names, and the names in its
     /// certificate.
-    async fn open<N: Sessions, G: Guard>(
+    async fn open<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         &self,
-        mut socket: TcpStream,
+        mut socket: IO,
         arrival: &mut Arrival,
         context: &Context<N, G>,
-    ) -> Result<Stream, Refused> {
+    ) -> Result<Stream<IO>, Refused> {
         let is_forwarded = self.is_proxy(arrival.address);
         let address =
             if is_forwarded { proxy::read(&mut socket).await.map_err(Refused::Proxy)? } else { Some(arrival.address) };
@@ -141,8 +142,9 @@ impl Transport {
         let channel = match &self.certificate {
             None => Channel::Left(socket),
             Some(certificate) => {
-                let acceptor = TlsAcceptor::from(certificate.config().ok_or(Refused::NoCertificate)?);
-                let accepting = acceptor.accept_with(socket, |session| session.set_buffer_limit(Some(TLS_BUFFER)));
+                let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(Refused::Tls)?;
+                let config = certificate.config(begun.client_hello().server_name()).ok_or(Refused::NoCertificate)?;
+                let accepting = begun.into_stream_with(config, |session| session.set_buffer_limit(Some(TLS_BUFFER)));
                 let accepted = accepting.await.map_err(Refused::Tls)?;
                 arrival.certificate = certificate_names::names(accepted.get_ref().1.peer_certificates()).into();
                 Channel::Right(Box::new(accepted))

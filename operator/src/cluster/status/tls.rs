@@ -22,12 +22,12 @@ pub(super) fn presented(report: &StatusReply) -> Vec<PresentedCertificate> {
 
 /// Condition TlsReady. `None` if no listener has TLS.
 pub(super) fn ready(observed: &Observed<'_>) -> Option<Draft> {
-    let secrets: BTreeMap<&str, &str> = observed
+    let secrets: BTreeMap<&str, String> = observed
         .cluster
         .spec
         .listeners
         .iter()
-        .filter_map(|listener| Some((listener.name.as_str(), listener.tls.as_ref()?.secret_name.as_str())))
+        .filter_map(|listener| Some((listener.name.as_str(), listener.tls.as_ref()?.secret_names().join(", "))))
         .collect();
     if secrets.is_empty() {
         return None;
@@ -40,7 +40,7 @@ pub(super) fn ready(observed: &Observed<'_>) -> Option<Draft> {
             if let Some(secret) = secrets.get(listener.as_str())
                 && !problem.is_empty()
             {
-                problems.entry((listener, problem, sha256.is_empty(), *secret)).or_default().push(&node.name);
+                problems.entry((listener, problem, sha256.is_empty(), secret.as_str())).or_default().push(&node.name);
             }
         }
     }

@@ -9,8 +9,8 @@ use super::{Problems, network, proxy, rates};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenerSecrets {
     pub listener: String,
-    /// Name of the Secret with certificate and key.
-    pub certificate: String,
+    /// Names of the Secrets with a certificate and its key, that of the default one first.
+    pub certificates: Vec<String>,
     /// Name of the Secret with the authorities of clients. Absent if these present no certificates.
     pub client_ca: Option<String>,
 }
@@ -21,9 +21,12 @@ pub type SecretFiles<'a> = (&'a str, [(&'static str, &'static str); 2]);
 impl ListenerSecrets {
     /// Returns the Secrets and the files in the listener's folder.
     pub fn files(&self) -> impl Iterator<Item = SecretFiles<'_>> {
-        let own = [(names::TLS_KEY, names::TLS_KEY), (names::TLS_CERT, names::TLS_CERT)];
+        let own = names::LISTENER_CERTIFICATES.map(|(chain, key)| [(names::TLS_KEY, key), (names::TLS_CERT, chain)]);
         let of_clients = [(names::TLS_CRL, names::CLIENT_CRL), (names::TLS_CA, names::CLIENT_CA)];
-        std::iter::once((self.certificate.as_str(), own))
+        self.certificates
+            .iter()
+            .map(String::as_str)
+            .zip(own)
             .chain(self.client_ca.iter().map(move |name| (name.as_str(), of_clients)))
     }
 }
@@ -94,6 +97,7 @@ fn parse(listener: &Listener, spec: &MqttClusterSpec, problems: &mut Problems) -
         name: listener.name.clone(),
         protocol,
         port: listener.port,
+        additional_certificates: listener.tls.as_ref().map_or(0, |tls| tls.additional_secret_names.len()),
         client_auth: match listener.tls.as_ref().map_or(ClientAuth::None, |tls| tls.client_auth) {
             ClientAuth::None => config::ClientAuth::None,
             ClientAuth::Optional => config::ClientAuth::Optional,
@@ -149,6 +153,15 @@ fn max_packet_size(listener: &Listener, spec: &MqttClusterSpec, problems: &mut P
 
 fn check_tls(tls: &ListenerTls, problems: &mut Problems) {
     problems.expect(format::is_object_name(&tls.secret_name), "tls.secretName must be the name of a Secret");
+    let additional = &tls.additional_secret_names;
+    problems.expect(
+        additional.len() < names::LISTENER_CERTIFICATES.len(),
+        "tls.additionalSecretNames must not be more than 7",
+    );
+    problems.expect(
+        additional.iter().all(|name| format::is_object_name(name)),
+        "tls.additionalSecretNames must be names of Secrets",
+    );
     problems.expect(
         tls.client_ca_secret_name.as_deref().is_none_or(format::is_object_name),
         "tls.clientCaSecretName must be the name of a Secret",
@@ -164,7 +177,7 @@ pub(super) fn secrets(spec: &MqttClusterSpec) -> Vec<ListenerSecrets> {
     let secrets = |listener: &Listener| {
         listener.tls.as_ref().map(|tls| ListenerSecrets {
             listener: listener.name.clone(),
-            certificate: tls.secret_name.clone(),
+            certificates: tls.secret_names(),
             client_ca: tls.client_ca_secret_name.clone(),
         })
     };

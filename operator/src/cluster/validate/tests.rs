@@ -36,7 +36,7 @@ fn listeners_with_tls_name_their_secrets() {
     assert_eq!(validated.listeners, [config::Listener::new("mqtt", 1883), wanted]);
     let secrets = |listener: &str, certificate: &str, client_ca: Option<&str>| ListenerSecrets {
         listener: listener.into(),
-        certificate: certificate.into(),
+        certificates: vec![certificate.into()],
         client_ca: client_ca.map(str::to_owned),
     };
     assert_eq!(validated.listener_secrets, [secrets("wss", "own", Some("devices"))]);

@@ -46,6 +46,13 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params, key), client })
     }
 
+    /// Returns the manifest of a Secret `prod-tls` with a new certificate for this host.
+    fn secret(&self, host: &str) -> Result<String> {
+        let key = KeyPair::generate()?;
+        let certificate = CertificateParams::new(vec![host.into()])?.signed_by(&key, &self.issuer)?;
+        Ok(tls_secret(&certificate.pem(), &key.serialize_pem()))
+    }
+
     /// Writes [`Authority::manifest`].
     pub(super) fn write(&self, file: &Path, replicas: u32) -> Result<()> {
         Ok(std::fs::write(file, self.manifest(replicas)?)?)
@@ -53,8 +60,6 @@ impl Authority {
 
     /// Returns a manifest of a cluster that admits clients without a user, with a new certificate.
     pub(super) fn manifest(&self, replicas: u32) -> Result<String> {
-        let key = KeyPair::generate()?;
-        let certificate = CertificateParams::new(vec!["localhost".into()])?.signed_by(&key, &self.issuer)?;
         let listener = |(port, (name, has_tls, _)): (u16, &(&str, bool, bool))| {
             let tls = if *has_tls { ", tls: {secretName: prod-tls}" } else { "" };
             format!("  - {{name: {name}, protocol: {name}, port: {port}{tls}}}\n")
@@ -65,7 +70,7 @@ impl Authority {
              replicas: {replicas}\n  \
              acl: {{anonymous: true, anonymousRules: [{{allow: [Publish, Subscribe], topics: [\"#\"]}}]}}\n  \
              listeners:\n{listeners}{}",
-            tls_secret(&certificate.pem(), &key.serialize_pem())
+            self.secret("localhost")?
         );
         Ok(text)
     }
@@ -183,6 +188,31 @@ async fn each_listener_has_its_own_credentials_and_bounds() -> Result<()> {
     assert_eq!((connack.reason, connack.properties.maximum_packet_size), (ReasonCode::Success, Some(1024)));
     assert_eq!(Client::answered(&public, &user).await?.1.reason, ReasonCode::QuotaExceeded);
     Client::admitted(&inside, &nobody).await?;
+    local.stop().await
+}
+
+#[tokio::test]
+async fn a_client_gets_the_certificate_for_the_name_that_it_asks_for() -> Result<()> {
+    let (folder, authority) = (folder().await?, Authority::new()?);
+    let (file, names) =
+        (folder.path().join("cluster.yaml"), "secretName: prod-tls, additionalSecretNames: [late, shop]");
+    let text = authority.manifest(1)?.replace("secretName: prod-tls", names);
+    let text = text + &authority.secret("*.shop.example.org")?.replace("prod-tls", "shop");
+    std::fs::write(&file, &text)?;
+    let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
+    let verified = async |host: &'static str| {
+        let socket = TcpStream::connect(local.listener(0, 1)).await?;
+        anyhow::Ok(TlsConnector::from(authority.client.clone()).connect(host.try_into()?, socket).await.map(drop)?)
+    };
+    verified("localhost").await?;
+    verified("eu.shop.example.org").await.context("behind a Secret that does not exist")?;
+    for host in ["late.example.org", "127.0.0.1"] {
+        let error = verified(host).await.err().context("no certificate has this name")?;
+        assert!(error.to_string().contains("localhost"), "not the default certificate: {error}");
+    }
+    std::fs::write(&file, text + &authority.secret("late.example.org")?.replace("prod-tls", "late"))?;
+    let is_presented = async || verified("late.example.org").await.ok();
+    wait::until("the new Secret is used", Duration::from_secs(20), is_presented).await?;
     local.stop().await
 }
 

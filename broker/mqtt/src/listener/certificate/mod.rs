@@ -1,7 +1,7 @@
-//! The certificate of a listener with TLS, read from a folder and read again when it changes.
+//! The certificates of a listener with TLS, read from a folder and read again when they change.
 //!
-//! Invariant: a set of files that cannot be used leaves the former one in use. Connections keep the certificate that they
-//! began with.
+//! Invariant: a set of files that cannot be used leaves the former one in use, and does not affect the listener's other
+//! certificates. Connections keep the certificate that they began with.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,16 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::digest::{SHA256, digest};
-use covey_contract::config::ClientAuth;
+use covey_contract::config::{ClientAuth, Listener};
 use covey_contract::names;
+use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::version::{TLS12, TLS13};
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::{self, PemObject};
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -47,7 +48,7 @@ enum Problem {
     Expired,
 }
 
-/// The certificate that a listener presents; cheap to clone.
+/// The certificate that a listener presents, and those for other server names; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Certificate(Arc<Inner>);
 
@@ -58,6 +59,15 @@ struct Inner {
     folder: PathBuf,
     client_auth: ClientAuth,
     tickets: Tickets,
+    /// The default certificate, then the additional ones.
+    slots: Vec<Slot>,
+}
+
+/// One certificate of a listener.
+#[derive(Debug)]
+struct Slot {
+    /// Names of the files with the chain and the key.
+    files: (&'static str, &'static str),
     present: ArcSwap<Present>,
 }
 
@@ -75,6 +85,8 @@ struct Present {
 struct Material {
     files: Files,
     config: Arc<ServerConfig>,
+    /// First certificate of the chain.
+    own: CertificateDer<'static>,
     /// SHA-256 of the certificate.
     fingerprint: String,
     /// End of the certificate's validity, in seconds since the Unix epoch.
@@ -82,8 +94,10 @@ struct Material {
 }
 
 /// Content of the PEM files.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Files {
+    /// Names of the files with the chain and the key.
+    names: (&'static str, &'static str),
     certificate: Vec<u8>,
     key: zeroize::Zeroizing<Vec<u8>>,
     /// Authorities of clients and their revocation lists; empty if clients are not asked for a certificate.
@@ -94,9 +108,9 @@ struct Files {
 /// The certificate of a listener, for status and metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CertificateStatus {
-    /// SHA-256 of the certificate, 64 hexadecimal digits; empty if there is none.
+    /// SHA-256 of the default certificate, 64 hexadecimal digits; empty if there is none.
     pub fingerprint: String,
-    /// End of its validity in seconds since the Unix epoch; 0 if there is none.
+    /// Earliest end of the validity of a certificate, in seconds since the Unix epoch; 0 if there is none.
     pub not_after: i64,
     /// Why the files are not used; empty if they are.
     pub problem: String,
@@ -104,9 +118,11 @@ pub struct CertificateStatus {
 
 impl Certificate {
     /// Reads `folder`. A listener whose files cannot be used refuses connections until they can be. Blocks on file I/O.
-    pub fn open(listener: &str, folder: &Path, client_auth: ClientAuth, tickets: Tickets) -> Self {
-        let (listener, folder) = (listener.to_owned(), folder.to_owned());
-        let certificate = Self(Arc::new(Inner { listener, folder, client_auth, tickets, present: ArcSwap::default() }));
+    pub fn open(settings: &Listener, folder: &Path, tickets: Tickets) -> Self {
+        let (listener, folder, client_auth) = (settings.name.clone(), folder.to_owned(), settings.client_auth);
+        let files = names::LISTENER_CERTIFICATES.into_iter().take(settings.additional_certificates.saturating_add(1));
+        let slots = files.map(|files| Slot { files, present: ArcSwap::default() }).collect();
+        let certificate = Self(Arc::new(Inner { listener, folder, client_auth, tickets, slots }));
         certificate.reload();
         certificate
     }
@@ -121,28 +137,66 @@ impl Certificate {
         }
     }
 
-    /// Returns what a new connection uses, or `None` if there has never been a usable certificate.
-    pub(super) fn config(&self) -> Option<Arc<ServerConfig>> {
-        self.0.present.load().used.as_ref().map(|material| Arc::clone(&material.config))
+    /// Returns what a new connection uses: the first certificate that is valid for the server name (RFC 6066, 3), else the
+    /// default one. `None` if that has never been usable.
+    pub(super) fn config(&self, server_name: Option<&str>) -> Option<Arc<ServerConfig>> {
+        let slots = &self.0.slots;
+        let name = server_name.filter(|_| slots.len() > 1).and_then(|name| ServerName::try_from(name).ok());
+        let named = name.and_then(|name| slots.iter().filter_map(Slot::used).find(|used| used.is_for(&name)));
+        named.or_else(|| slots.first()?.used()).map(|used| Arc::clone(&used.config))
     }
 
     /// Returns what is presented, and what is wrong.
     pub fn status(&self) -> CertificateStatus {
-        let present = self.0.present.load();
-        let problem = present.problem.clone().unwrap_or_default();
-        match &present.used {
-            Some(used) => {
-                CertificateStatus { fingerprint: used.fingerprint.clone(), not_after: used.not_after, problem }
-            }
-            None => CertificateStatus { problem, ..CertificateStatus::default() },
+        let slots = &self.0.slots;
+        let problem = |(number, slot): (usize, &Slot)| {
+            let problem = slot.present.load().problem.clone()?;
+            Some(if number == 0 { problem } else { format!("additional certificate {number}: {problem}") })
+        };
+        CertificateStatus {
+            fingerprint: slots.first().and_then(Slot::used).map(|used| used.fingerprint.clone()).unwrap_or_default(),
+            not_after: slots.iter().filter_map(Slot::used).map(|used| used.not_after).min().unwrap_or_default(),
+            problem: slots.iter().enumerate().filter_map(problem).collect::<Vec<_>>().join("; "),
         }
     }
 
-    /// Reads the folder and uses what has changed. The same problem is logged once.
     fn reload(&self) {
-        let (inner, present) = (&self.0, self.0.present.load_full());
+        for slot in &self.0.slots {
+            slot.reload(&self.0);
+            slot.reload_clients(&self.0);
+        }
+    }
+}
+
+impl Material {
+    fn is_for(&self, name: &ServerName<'_>) -> bool {
+        ParsedCertificate::try_from(&self.own).is_ok_and(|own| verify_server_name(&own, name).is_ok())
+    }
+}
+
+impl Slot {
+    fn used(&self) -> Option<Arc<Material>> {
+        self.present.load().used.clone()
+    }
+
+    /// While the former certificate stays in use, combines it with the present authorities and revocation lists of clients.
+    /// Otherwise a damaged certificate would keep revoked clients admitted.
+    fn reload_clients(&self, inner: &Inner) {
+        let present = self.present.load_full();
+        if let (Some(former), Some(_)) = (&present.used, &present.problem)
+            && let Ok(files) = former.files.clone().with_clients(&inner.folder, inner.client_auth)
+            && files != former.files
+            && let Ok(material) = files.prepare(inner.client_auth, &inner.tickets, None)
+        {
+            self.present.store(Arc::new(Present { used: Some(Arc::new(material)), ..Present::clone(&present) }));
+        }
+    }
+
+    /// Reads the files and uses what has changed. The same problem is logged once.
+    fn reload(&self, inner: &Inner) {
+        let present = self.present.load_full();
         let former = present.used.as_deref();
-        let read = Files::read(&inner.folder, inner.client_auth);
+        let read = Files::read(&inner.folder, self.files, inner.client_auth);
         let changed = match read {
             Ok(files) if former.is_some_and(|former| former.files == files) => Ok(None),
             Ok(files) => files.prepare(inner.client_auth, &inner.tickets, former).map(Some),
@@ -151,34 +205,37 @@ impl Certificate {
         let listener = &inner.listener;
         match changed.map_err(|problem| problem.to_string()) {
             Ok(None) if present.problem.is_none() => {}
-            Ok(None) => inner.present.store(Arc::new(Present { problem: None, ..Present::clone(&present) })),
+            Ok(None) => self.present.store(Arc::new(Present { problem: None, ..Present::clone(&present) })),
             Ok(Some(material)) => {
                 info!(listener, not_after = material.not_after, sha256 = material.fingerprint, "certificate loaded");
-                inner.present.store(Arc::new(Present { used: Some(Arc::new(material)), problem: None }));
+                self.present.store(Arc::new(Present { used: Some(Arc::new(material)), problem: None }));
             }
             Err(problem) if present.problem.as_ref() == Some(&problem) => {}
             Err(problem) => {
                 let effect = if former.is_some() { "the former one stays in use" } else { "connections are refused" };
-                warn!(listener, %problem, effect, "failed to load the certificate of a listener");
-                inner.present.store(Arc::new(Present { problem: Some(problem), ..Present::clone(&present) }));
+                warn!(listener, file = self.files.0, %problem, effect, "failed to load the certificate of a listener");
+                self.present.store(Arc::new(Present { problem: Some(problem), ..Present::clone(&present) }));
             }
         }
     }
 }
 
 impl Files {
-    fn read(folder: &Path, client_auth: ClientAuth) -> Result<Self, Problem> {
-        let read =
-            |file: &'static str| std::fs::read(folder.join(file)).map_err(|source| Problem::Read { file, source });
-        let (mut client_ca, mut revoked) = (vec![], vec![]);
+    fn read(folder: &Path, names: (&'static str, &'static str), client_auth: ClientAuth) -> Result<Self, Problem> {
+        let (certificate, key) = (read(folder, names.0)?, read(folder, names.1)?.into());
+        Self { names, certificate, key, client_ca: vec![], revoked: vec![] }.with_clients(folder, client_auth)
+    }
+
+    /// Reads the authorities of clients and their revocation lists.
+    fn with_clients(mut self, folder: &Path, client_auth: ClientAuth) -> Result<Self, Problem> {
         if client_auth != ClientAuth::None {
-            client_ca = read(names::CLIENT_CA)?;
-            revoked = match read(names::CLIENT_CRL) {
+            self.client_ca = read(folder, names::CLIENT_CA)?;
+            self.revoked = match read(folder, names::CLIENT_CRL) {
                 Err(Problem::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => vec![],
                 revoked => revoked?,
             };
         }
-        Ok(Self { certificate: read(names::TLS_CERT)?, key: read(names::TLS_KEY)?.into(), client_ca, revoked })
+        Ok(self)
     }
 
     /// Builds what connections use. A certificate that has expired does not replace another one.
@@ -188,18 +245,19 @@ impl Files {
         tickets: &Tickets,
         former: Option<&Material>,
     ) -> Result<Material, Problem> {
-        let chain: Vec<CertificateDer<'static>> = parse(&self.certificate, names::TLS_CERT)?;
-        let own = chain.first().ok_or(Problem::Empty(names::TLS_CERT))?;
-        let (_, parsed) = X509Certificate::from_der(own).map_err(|error| Problem::Parse(error.to_string()))?;
+        let (chain_file, key_file) = self.names;
+        let chain: Vec<CertificateDer<'static>> = parse(&self.certificate, chain_file)?;
+        let own = chain.first().ok_or(Problem::Empty(chain_file))?.clone();
+        let (_, parsed) = X509Certificate::from_der(&own).map_err(|error| Problem::Parse(error.to_string()))?;
         let not_after = parsed.validity().not_after.timestamp();
         let now = UNIX_EPOCH.elapsed().map_or(0, |now| i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
         if not_after <= now && former.is_some() {
             return Err(Problem::Expired);
         }
-        let fingerprint = digest(&SHA256, own);
+        let fingerprint = digest(&SHA256, &own);
         let fingerprint = fingerprint.as_ref().iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
         let key = PrivateKeyDer::from_pem_slice(&self.key);
-        let key = key.map_err(|source| Problem::Pem { file: names::TLS_KEY, source })?;
+        let key = key.map_err(|source| Problem::Pem { file: key_file, source })?;
         let verifier = self.verifier(client_auth)?;
         let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_protocol_versions(&[&TLS13, &TLS12])?
@@ -213,7 +271,7 @@ impl Files {
             // A resumed session is not verified again, so that one with a revoked certificate would go on.
             config.send_tls13_tickets = 0;
         }
-        Ok(Material { files: self, config: Arc::new(config), fingerprint, not_after })
+        Ok(Material { files: self, config: Arc::new(config), own, fingerprint, not_after })
     }
 
     fn verifier(&self, client_auth: ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
@@ -236,10 +294,14 @@ impl Files {
     }
 }
 
+fn read(folder: &Path, file: &'static str) -> Result<Vec<u8>, Problem> {
+    std::fs::read(folder.join(file)).map_err(|source| Problem::Read { file, source })
+}
+
 /// Parses all objects of this type in a file.
 fn parse<T: PemObject>(text: &[u8], file: &'static str) -> Result<Vec<T>, Problem> {
     T::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|source| Problem::Pem { file, source })
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -63,13 +63,20 @@ fn tickets() -> Tickets {
 }
 
 fn open(folder: &TempDir, client_auth: ClientAuth) -> Certificate {
-    Certificate::open("mqtts", folder.path(), client_auth, tickets())
+    Certificate::open(&Listener { client_auth, ..Listener::new("mqtts", 8883) }, folder.path(), tickets())
+}
+
+/// Returns a certificate for the name `broker`, and a client that trusts it.
+pub(crate) fn trusted() -> (Certificate, Arc<ClientConfig>) {
+    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+    authority.write(&folder, 2999);
+    (open(&folder, ClientAuth::None), authority.client(None))
 }
 
 /// Connects, and returns how the server has made the session.
 async fn connect(certificate: &Certificate, client: &Arc<ClientConfig>) -> io::Result<HandshakeKind> {
     let (near, far) = duplex(64 * 1024);
-    let config = certificate.config().ok_or(io::ErrorKind::NotFound)?;
+    let config = certificate.config(None).ok_or(io::ErrorKind::NotFound)?;
     let serving = async {
         let mut server = TlsAcceptor::from(config).accept(far).await?;
         server.write_all(b"x").await?;
@@ -195,4 +202,8 @@ async fn clients_prove_who_they_are_where_they_have_to() {
     required.reload();
     assert_eq!(required.status().problem, "");
     assert!(admits(&required, valid).await && !admits(&required, revoked).await);
+
+    std::fs::remove_file(folder.path().join(names::TLS_KEY)).unwrap();
+    optional.reload();
+    assert!(admits(&optional, valid).await && !admits(&optional, revoked).await, "with the former certificate");
 }
