@@ -78,7 +78,9 @@ impl Sampling {
             let connected = self.metrics.clients.listener(&settings.name, settings.protocol.as_str());
             connected.set(gauge_value(clients.get()));
             if let Some(certificate) = certificate {
-                self.metrics.node.certificate_expiry(&settings.name).set(certificate.status().not_after);
+                let status = certificate.status();
+                self.metrics.node.certificate_expiry(&settings.name).set(status.not_after);
+                self.metrics.node.certificate_unusable(&settings.name).set(i64::from(!status.problem.is_empty()));
             }
         }
         self.metrics.storage.log_bytes.set(gauge_value(self.log.metrics().bytes));

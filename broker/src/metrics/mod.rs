@@ -111,6 +111,7 @@ mod tests {
             metrics.raft.group(&group);
         }
         metrics.node.certificate_expiry("peer").set(1);
+        metrics.node.certificate_unusable("mqtts").set(0);
         metrics
     }
 

@@ -27,6 +27,8 @@ pub struct Node {
     pub task_panics: IntCounter,
     /// Seconds since the Unix epoch, by listener.
     certificate_expiry: IntGaugeVec,
+    /// 1 or 0, by listener.
+    certificate_unusable: IntGaugeVec,
 }
 
 impl Node {
@@ -45,12 +47,22 @@ impl Node {
                 &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0],
             )?,
             task_panics: make.counter("task_panics_total", "Panics of tasks and threads.")?,
+            certificate_unusable: make.gauge_vec(
+                "tls_certificate_unusable",
+                "1 while the TLS files of a listener are missing or refused, else 0.",
+                &["listener"],
+            )?,
             certificate_expiry: make.gauge_vec(
                 "tls_certificate_expiry_timestamp_seconds",
                 "End of the validity of a listener's certificate, in seconds since the Unix epoch.",
                 &["listener"],
             )?,
         })
+    }
+
+    /// Returns the gauge that is 1 while the TLS files of a listener are missing or refused.
+    pub fn certificate_unusable(&self, listener: &str) -> IntGauge {
+        self.certificate_unusable.with_label_values(&[listener])
     }
 
     /// Returns the gauge of a listener's certificate. Its value is the end of validity in seconds since the Unix epoch.

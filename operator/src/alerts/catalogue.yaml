@@ -882,6 +882,25 @@ alerts:
   clients: Nothing yet. At the limit new connections are not accepted.
   resolved: The panel "Open file descriptors" is below the threshold.
   panels: [Open file descriptors, Connections by broker]
+- name: MqttCertificateUnusable
+  group: node
+  severity: warning
+  for: 5m
+  expr: >-
+    max by (namespace, mqtt_cluster, listener) (mqtt_broker_tls_certificate_unusable) == 1
+  summary: Brokers of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} cannot use a certificate ({{ $labels.listener }})
+  description: 'A Secret of listener {{ $labels.listener }} is missing, damaged or expired. Running brokers keep the former certificate until they restart.'
+  meaning: >-
+    A Secret that listeners[].tls names is missing or cannot be parsed, its key does not belong to its certificate, or its new
+    certificate has expired. Brokers go on with what they loaded before. They have it in memory only.
+  steps:
+  - read the reason with `kubectl -n NAMESPACE get mqttcluster CLUSTER -o jsonpath='{.status.conditions[?(@.type=="TlsReady")].message}'`
+  - correct the Secret that it names; brokers use it within about a minute
+  avoid: Do not restart brokers or start a rollout first. A broker that restarts loses the former certificate.
+  clients: >-
+    Nothing, on a broker that has a former certificate. On one without, TLS handshakes with this listener fail.
+  panels: [Certificates]
+  resolved: Condition TlsReady is True.
 - name: MqttCertificateExpiring
   group: node
   severity: warning

@@ -137,7 +137,9 @@ async fn reach_limits(machine: &Machine, watch: &Watch, alerts: &[&str]) -> Resu
     machine.set_limits(ROOMY)
 }
 
+/// Replaces the certificate that ends in a week by one that has expired, and then by a good one.
 async fn replace_certificate(machine: &Machine, watch: &Watch, alerts: &[&str]) -> Result<()> {
+    machine.write_manifest(-2)?;
     watch.fires(alerts).await?;
     machine.write_manifest(365)
 }

@@ -39,7 +39,7 @@ const BY_MACHINE: [&[&str]; 5] = [
     &["MqttStorageFillsIn24h"],
     &["MqttStorageLow"],
     &["MqttNodeCpuHigh", "MqttNodeMemoryHigh"],
-    &["MqttCertificateExpiring"],
+    &["MqttCertificateExpiring", "MqttCertificateUnusable"],
     &["MqttAclNotSynced"],
 ];
 /// Alerts that faults of brokers provoke, one after the other.
