@@ -16,6 +16,7 @@ mod packet_ids;
 mod publish;
 mod stall;
 mod subscribe;
+mod transports;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

@@ -1,55 +1,28 @@
-//! Bounds what a client may send before its request to open a WebSocket is complete: it is not authenticated yet, and
-//! the library keeps the whole request.
+//! Reads the request that opens a WebSocket, within a bound: its client is not authenticated yet.
+//!
+//! The library gets the request whole, because it refuses one that arrives in more than 64 small pieces.
 
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// Most bytes of a request, with the cookies of a browser.
 const REQUEST_MAX: usize = 16 * 1024;
 
-/// A stream from which a request can be read, and no more.
-#[derive(Debug)]
-pub(super) struct Head<IO> {
-    io: IO,
-    /// Bytes that were read.
-    read: usize,
-}
-
-impl<IO> Head<IO> {
-    pub(super) fn new(io: IO) -> Self {
-        Self { io, read: 0 }
-    }
-
-    pub(super) fn into_inner(self) -> IO {
-        self.io
-    }
-}
-
-impl<IO: AsyncRead + Unpin> AsyncRead for Head<IO> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = out.filled().len();
-        ready!(Pin::new(&mut self.io).poll_read(cx, out))?;
-        self.read += out.filled().len() - before;
-        if self.read > REQUEST_MAX {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the request is too long")));
+/// Returns the request up to its empty line, or less if the stream ends or has no request.
+///
+/// # Errors
+/// Fails if the stream does, or the request is too long.
+pub(super) async fn read<IO: AsyncRead + Unpin>(io: &mut IO) -> io::Result<Vec<u8>> {
+    let (mut request, mut io) = (Vec::with_capacity(1024), io.take(REQUEST_MAX as u64));
+    while request.len() < REQUEST_MAX {
+        let searched = request.len().saturating_sub(2);
+        let has_ended = io.read_buf(&mut request).await? == 0;
+        let is_request = request.iter().zip(b"GET ").all(|(byte, wanted)| byte == wanted);
+        let mut new = request.get(searched..).unwrap_or_default().windows(3);
+        if has_ended || !is_request || new.any(|end| matches!(end, b"\n\r\n" | [_, b'\n', b'\n'])) {
+            return Ok(request);
         }
-        Poll::Ready(Ok(()))
     }
-}
-
-impl<IO: AsyncWrite + Unpin> AsyncWrite for Head<IO> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
+    Err(io::Error::new(io::ErrorKind::InvalidData, "the request is too long"))
 }

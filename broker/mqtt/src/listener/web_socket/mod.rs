@@ -19,8 +19,6 @@ use tungstenite::http::header::{HeaderValue, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use tungstenite::http::{Response as HttpResponse, StatusCode};
 use tungstenite::protocol::WebSocketConfig;
 
-use head::Head;
-
 /// Most bytes of one read.
 const READ: usize = 8 * 1024;
 /// Longest payload of a control frame in bytes (RFC 6455, 5.5).
@@ -51,15 +49,17 @@ const UNSUPPORTED_DATA: u16 = 1003;
 /// # Errors
 /// Fails if the request is too long, is for another path or origin, or does not offer the subprotocol `mqtt`.
 #[expect(clippy::result_large_err, reason = "the type of the library")]
-pub(super) async fn accept<IO>(io: IO, settings: &Settings) -> Result<WebSocket<IO>, tungstenite::Error>
+pub(super) async fn accept<IO>(mut io: IO, settings: &Settings) -> Result<WebSocket<IO>, tungstenite::Error>
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
     let check = |request: &Request, response: Response| admit(settings, request, response);
     // The frames are not read by the library: its buffers can be small.
     let config = WebSocketConfig::default().read_buffer_size(1).write_buffer_size(0);
-    let accepted = tokio_tungstenite::accept_hdr_async_with_config(Head::new(io), check, Some(config)).await?;
-    Ok(WebSocket::new(accepted.into_inner().into_inner()))
+    let request = head::read(&mut io).await?;
+    let stream = tokio::io::join(request.as_slice(), &mut io);
+    tokio_tungstenite::accept_hdr_async_with_config(stream, check, Some(config)).await?;
+    Ok(WebSocket::new(io))
 }
 
 /// Chooses the subprotocol, or says why the request is refused.
