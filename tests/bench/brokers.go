@@ -1,6 +1,7 @@
 package main
 
 import (
+	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -20,6 +21,7 @@ type programs struct {
 	mosquitto, nats, rumqttd, covey string
 	before                          string // an earlier binary of Covey, to compare with
 	rounds                          int    // how often Covey is measured
+	tls                             bool   // whether transports are compared, and not numbers of nodes
 }
 
 // candidate is a broker in one configuration.
@@ -40,6 +42,10 @@ func (p programs) candidates() []candidate {
 		return all
 	}
 	for round := range max(p.rounds, 1) {
+		if p.tls {
+			all = append(all, p.transports()...)
+			continue
+		}
 		for _, nodes := range []int{1, 3} {
 			all = append(all, p.binaries(nodes, round%2 == 1)...)
 		}
@@ -159,22 +165,28 @@ type coveyReport struct {
 
 func (p programs) startCovey(replicas int) func(string, int) (*running, error) {
 	return func(directory string, port int) (*running, error) {
-		file, err := write(directory, "bench.yaml", fmt.Sprintf(manifest, replicas))
-		if err != nil {
-			return nil, err
-		}
-		data := filepath.Join(directory, "data")
-		command, err := launch(directory, p.covey, "local", file, "--data", data, "--port", fmt.Sprint(port))
-		if err != nil {
-			return nil, err
-		}
-		b := &running{name: "Covey", main: command}
-		if err := b.readReport(filepath.Join(data, "connect.json")); err != nil {
-			_ = b.stop()
-			return nil, fmt.Errorf("%w; its output: %s", err, tail(directory))
-		}
-		return b, b.awaitListening()
+		return p.startLocal(directory, port, fmt.Sprintf(manifest, replicas), nil)
 	}
+}
+
+// startLocal runs `covey local` with a manifest. `config` is nil unless its listener has TLS.
+func (p programs) startLocal(directory string, port int, text string, config *tls.Config) (*running, error) {
+	file, err := write(directory, "bench.yaml", text)
+	if err != nil {
+		return nil, err
+	}
+	data := filepath.Join(directory, "data")
+	command, err := launch(directory, p.covey, "local", file, "--data", data, "--port", fmt.Sprint(port))
+	if err != nil {
+		return nil, err
+	}
+	b := &running{name: "Covey", main: command}
+	if err := b.readReport(filepath.Join(data, "connect.json")); err != nil {
+		_ = b.stop()
+		return nil, fmt.Errorf("%w; its output: %s", err, tail(directory))
+	}
+	b.who.tls = config
+	return b, b.awaitListening()
 }
 
 // readReport waits for the file that `covey local` writes when all brokers are ready, and reads it.

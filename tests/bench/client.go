@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"crypto/tls"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -26,13 +27,19 @@ const (
 // One goroutine may read and one may write at the same time.
 type client struct {
 	conn net.Conn
-	in   *bufio.Reader
-	out  *bufio.Writer
+	// socket is the TCP connection below conn. Closing it ends reads at once, and not by the answer to a TLS alert.
+	socket net.Conn
+	in     *bufio.Reader
+	out    *bufio.Writer
 	// One body per direction, because each may have its own goroutine.
 	inBody, outBody []byte
 }
 
-type account struct{ user, password string }
+// account is what a client needs to be admitted.
+type account struct {
+	user, password string
+	tls            *tls.Config // nil without TLS
+}
 
 // dial connects with MQTT 3.1.1. `source` is a loopback address; several of them keep ports from running out.
 func dial(address, source, id string, clean bool, who account) (*client, error) {
@@ -41,7 +48,11 @@ func dial(address, source, id string, clean bool, who account) (*client, error) 
 	if err != nil {
 		return nil, err
 	}
-	c := &client{conn: conn, in: bufio.NewReaderSize(conn, 512), out: bufio.NewWriterSize(conn, 512)}
+	socket := conn
+	if who.tls != nil {
+		conn = tls.Client(conn, who.tls)
+	}
+	c := &client{conn: conn, socket: socket, in: bufio.NewReaderSize(conn, 512), out: bufio.NewWriterSize(conn, 512)}
 	if err := c.connect(id, clean, who); err != nil {
 		conn.Close()
 		return nil, fmt.Errorf("CONNECT %s at %s: %w", id, address, err)
@@ -129,8 +140,8 @@ func (c *client) disconnect() error {
 	if err := c.send(0xe0, nil); err != nil {
 		return err
 	}
-	if tcp, ok := c.conn.(*net.TCPConn); ok {
-		_ = tcp.CloseWrite()
+	if conn, ok := c.conn.(interface{ CloseWrite() error }); ok {
+		_ = conn.CloseWrite()
 	}
 	_ = c.conn.SetReadDeadline(time.Now().Add(connectTimeout))
 	for {

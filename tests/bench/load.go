@@ -90,9 +90,9 @@ func (l load) run(b *running, duration time.Duration) (outcome, error) {
 	}
 	publishers.Wait()
 	for _, ln := range lanes {
-		ln.publisher.conn.Close()
+		ln.publisher.socket.Close()
 		for _, r := range ln.receivers {
-			r.client.conn.Close()
+			r.client.socket.Close()
 		}
 	}
 	readers.Wait()

@@ -46,6 +46,7 @@ func main() {
 	flag.StringVar(&o.programs.covey, "covey", "", "Covey's `binary`; empty: Covey is not measured")
 	flag.StringVar(&o.programs.before, "before", "", "an earlier `binary` of Covey, to compare with")
 	flag.IntVar(&o.programs.rounds, "rounds", 1, "how `often` Covey is measured; the comparison takes the medians")
+	flag.BoolVar(&o.programs.tls, "tls", false, "compare one node of Covey over TCP and over TLS")
 	flag.StringVar(&o.directory, "dir", "", "`directory` for the brokers' data, on the disk to be measured")
 	flag.DurationVar(&o.duration, "duration", 5*time.Second, "`time` of each case, after half a second of warm-up")
 	flag.IntVar(&o.connections, "connections", 2000, "`number` of idle connections whose memory is measured")
@@ -93,6 +94,9 @@ func (o options) run() ([]string, error) {
 		}
 	}
 	all.print()
+	if o.programs.tls {
+		all.printTransports()
+	}
 	if o.programs.before != "" {
 		printComparisons(all.compare())
 	}

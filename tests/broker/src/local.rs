@@ -153,6 +153,21 @@ impl Local {
         Ok(u32::try_from(pid.context("the broker does not run")?)?)
     }
 
+    /// Returns the CPU time that all brokers have used, in ticks of 10 ms.
+    ///
+    /// # Errors
+    /// Fails if a broker is not running.
+    pub fn cpu_ticks(&self) -> Result<u64> {
+        (0..self.addresses().len()).try_fold(0, |sum, ordinal| {
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid(ordinal)?))?;
+            // The command, in parentheses, is the second field; user and system time are the 14th and 15th.
+            let (_, fields) = stat.rsplit_once(") ").context("no command")?;
+            let used: u64 =
+                fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<std::result::Result<_, _>>()?;
+            Ok(sum + used)
+        })
+    }
+
     /// Sends SIGKILL to broker `ordinal` and returns its process id.
     ///
     /// # Errors

@@ -184,21 +184,10 @@ async fn members_come_go_and_die_and_no_message_is_lost_or_given_to_two() -> Res
     Ok(())
 }
 
-/// Returns the CPU time that all brokers have used, in ticks.
-fn cpu_time(local: &Local) -> Result<u64> {
-    (0..3).try_fold(0, |sum, ordinal| {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", local.pid(ordinal)?))?;
-        // The command, in parentheses, is the second field; user and system time are the 14th and 15th.
-        let (_, fields) = stat.rsplit_once(") ").context("no command")?;
-        let used: u64 = fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<std::result::Result<_, _>>()?;
-        Ok(sum + used)
-    })
-}
-
 /// Brings messages from eight publishers to the worker. Returns the CPU time of the brokers for it.
 async fn deliver(local: &Local, publishers: &mut [Client], worker: &mut Client, topic: &str) -> Result<u64> {
     const EACH: usize = 250;
-    let before = cpu_time(local)?;
+    let before = local.cpu_ticks()?;
     let count = publishers.len() * EACH;
     let publish = try_join_all(publishers.iter_mut().map(async |publisher| {
         for _ in 0..EACH {
@@ -213,7 +202,7 @@ async fn deliver(local: &Local, publishers: &mut [Client], worker: &mut Client, 
         Ok(())
     };
     tokio::try_join!(publish, receive)?;
-    Ok(cpu_time(local)? - before)
+    Ok(local.cpu_ticks()? - before)
 }
 
 #[tokio::test]
