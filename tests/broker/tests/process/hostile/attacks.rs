@@ -52,6 +52,8 @@ pub(super) enum Attack {
     RandomBytes,
     /// Packets that announce 256 MiB, before and after the client is admitted.
     HugePackets,
+    /// A client that is admitted, and vanishes without closing its socket.
+    Abandoned,
     /// Thousands of subscriptions, again and again.
     Subscriptions,
     /// Small messages at QoS 0, as fast as the broker takes them.
@@ -68,12 +70,7 @@ pub(super) enum Attack {
     Searches,
     /// Connections that take the same session over from each other.
     Takeovers,
-    /// More than 10,000 connections a minute with [`CONNECTORS`].
-    Connections,
 }
-
-/// Attackers with which [`Attack::Connections`] makes 180 connections a second.
-pub(super) const CONNECTORS: usize = 20;
 
 impl Attack {
     /// Does it once. The broker may end it at any time, which is an error here.
@@ -85,6 +82,7 @@ impl Attack {
             Self::EndlessRequest => endless_request(target, attacker).await,
             Self::RandomBytes => random_bytes(target, attacker).await,
             Self::HugePackets => huge_packets(target, attacker).await,
+            Self::Abandoned => abandon(target, attacker).await,
             Self::Subscriptions => subscriptions(target, attacker).await,
             Self::Floods => flood(target, attacker).await,
             Self::SlowReaders => unread(target, attacker, QoS::AtMostOnce, 200_000).await,
@@ -93,7 +91,6 @@ impl Attack {
             Self::RetainedMessages => publishes(target, attacker, QoS::AtLeastOnce, true).await,
             Self::Searches => searches(target, attacker).await,
             Self::Takeovers => take_over(target, attacker).await,
-            Self::Connections => connect_in_turn(target, attacker).await,
         }
     }
 }
@@ -299,7 +296,10 @@ async fn take_over(target: &Target, attacker: usize) -> Result<()> {
     client.closed(Duration::from_secs(1)).await.map(drop)
 }
 
-async fn connect_in_turn(target: &Target, attacker: usize) -> Result<()> {
-    let (stream, ()) = tokio::join!(target.admitted(V5, attacker), sleep(Duration::from_millis(100)));
-    stream.map(drop)
+async fn abandon(target: &Target, attacker: usize) -> Result<()> {
+    let mut stream = target.dial(&target.streams, attacker).await?;
+    let mut connect = Connect::new(V5, text(&format!("abandoned-{attacker}"))?);
+    connect.keep_alive = 2;
+    stream.write_all(&encoded(&Packet::Connect(Box::new(connect)), V5)?).await?;
+    until_closed(&mut stream).await
 }

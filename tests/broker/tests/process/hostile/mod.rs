@@ -4,6 +4,7 @@
 //! An attack takes some seconds here. `COVEY_TEST_ATTACK_SECONDS=60` makes it a minute each (docs/testing.md).
 
 mod attacks;
+mod connections;
 mod probe;
 
 use std::sync::Arc;
@@ -16,14 +17,14 @@ use covey_tests::{Result, wait};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use self::attacks::{Attack, CONNECTORS, Target};
+use self::attacks::{Attack, Target};
 use self::probe::Probe;
 use super::folder;
 use super::listeners::{Authority, LISTENERS, tunnel};
 use super::memory::{memory, resident};
 
 /// The attacks, with the number of attackers.
-const ATTACKS: [(Attack, usize); 15] = [
+const ATTACKS: [(Attack, usize); 14] = [
     (Attack::Silence, 400),
     (Attack::SlowConnect, 200),
     (Attack::HalfHandshake, 200),
@@ -38,7 +39,6 @@ const ATTACKS: [(Attack, usize); 15] = [
     (Attack::RetainedMessages, 4),
     (Attack::Searches, 4),
     (Attack::Takeovers, 4),
-    (Attack::Connections, CONNECTORS),
 ];
 /// Seconds of an attack unless `COVEY_TEST_ATTACK_SECONDS` says otherwise.
 const SECONDS: u64 = 4;

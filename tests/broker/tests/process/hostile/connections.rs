@@ -1,0 +1,90 @@
+//! Slow, half-open, oversized, random and abandoned connections, all at once and on every kind of listener.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use covey_tests::client::{Client, Options};
+use covey_tests::local::{Local, free_ports};
+use covey_tests::{Result, wait};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval, sleep, timeout};
+
+use super::attacks::{Attack, Target};
+use super::probe::Probe;
+use super::{LATENCY_SLACK_BESIDE_OTHERS, RETURNED_AFTER, SECONDS, duration, target};
+use crate::listeners::Authority;
+use crate::memory::memory;
+use crate::{allow_many_sockets, folder};
+
+const ATTACKS: [Attack; 7] = [
+    Attack::Silence,
+    Attack::SlowConnect,
+    Attack::HalfHandshake,
+    Attack::EndlessRequest,
+    Attack::RandomBytes,
+    Attack::HugePackets,
+    Attack::Abandoned,
+];
+/// Time between two attackers: 10,000 a minute.
+const INTERVAL: Duration = Duration::from_millis(6);
+/// Time within which the broker closes each of these connections.
+const CLOSED_AFTER: Duration = Duration::from_secs(30);
+
+/// Returns the bytes that a process has allocated. Its code does not count: the kernel loads and drops that as it likes.
+fn resident(pid: u32) -> Result<u64> {
+    memory(pid, "RssAnon:")
+}
+
+/// Starts attackers for this time, and returns them.
+async fn attack(target: &Arc<Target>, time: Duration) -> JoinSet<()> {
+    let (mut attackers, mut ticks, end) = (JoinSet::new(), interval(INTERVAL), Instant::now() + time);
+    for (number, attack) in ATTACKS.into_iter().cycle().enumerate() {
+        if ticks.tick().await >= end {
+            break;
+        }
+        let target = target.clone();
+        // The broker ends most rounds, as it should.
+        attackers.spawn(async move { drop(attack.round(&target, number).await) });
+    }
+    attackers
+}
+
+#[tokio::test]
+async fn ten_thousand_hostile_connections_a_minute_leave_no_memory_behind() -> Result<()> {
+    let (folder, authority, time) = (folder().await?, Authority::new()?, duration()?);
+    allow_many_sockets()?;
+    let file = folder.path().join("cluster.yaml");
+    authority.write(&file, 1)?;
+    let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
+    let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
+    // One ordinary client on each listener, for what a broker allocates once.
+    for address in &target.streams {
+        Client::admitted(address, &Options::nobody("first")).await?.0.leave().await?;
+    }
+    let mut probe = Probe::start(local.address(0))?;
+    sleep(time).await;
+    let (calm, before) = (probe.p99()?, resident(pid)?);
+
+    let attackers = attack(&target, time).await;
+    let (p99, during, end, count) = (probe.p99()?, resident(pid)?, Instant::now(), attackers.len());
+    timeout(CLOSED_AFTER, attackers.join_all()).await.context("the broker keeps a hostile connection")?;
+    let sockets = target.opened.load(Ordering::Relaxed);
+    println!(
+        "{sockets} sockets; p99 {calm:?} before, {p99:?} during; {} KiB before, {} KiB during",
+        before >> 10,
+        during >> 10
+    );
+    assert!(sockets >= count, "only {sockets} of {count} attackers have connected");
+
+    let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10);
+    let returned =
+        wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(end.elapsed()), is_returned).await;
+    println!("{} KiB after {:?}", resident(pid)? >> 10, end.elapsed());
+    returned?;
+    let slack = if time == Duration::from_secs(SECONDS) { LATENCY_SLACK_BESIDE_OTHERS } else { Duration::ZERO };
+    assert!(p99 <= 2 * calm + slack, "p99 was {calm:?} before, and {p99:?} during the attack");
+    assert_eq!(local.pid(0)?, pid, "the broker was restarted");
+    local.stop().await
+}
