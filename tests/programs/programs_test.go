@@ -37,6 +37,11 @@ func TestHiveMqClient(t *testing.T) {
 	all(t, program, transport{"mqtt", 5}, transport{"mqtts", 5})
 }
 
+func TestRumqttc(t *testing.T) {
+	t.Parallel()
+	all(t, start(t, os.Getenv("RUMQTTC")), transport{"mqtt", 5}, transport{"mqtts", 5})
+}
+
 // all runs the cases over each transport, the transports side by side.
 func all(t *testing.T, p *program, transports ...transport) {
 	for _, by := range transports {

@@ -12,9 +12,8 @@ pub(super) fn disconnect<S: Sink>(disconnect: &Disconnect, version: ProtocolVers
         return;
     }
     out.u8(disconnect.reason.into());
-    if !bare {
-        put_list(out, |s| disconnect_properties(properties, s), |s| disconnect_properties(properties, s));
-    }
+    // An empty list may be left out (3.14.2.2.1), but then rumqttc takes the packet for malformed and loses the reason.
+    put_list(out, |s| disconnect_properties(properties, s), |s| disconnect_properties(properties, s));
 }
 
 fn disconnect_properties<S: Sink>(properties: &DisconnectProperties, out: &mut S) {

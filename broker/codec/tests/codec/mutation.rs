@@ -114,7 +114,9 @@ fn judge(version: ProtocolVersion, on: On, bytes: &[u8], tally: &mut Tally) {
             let version = if let Packet::Connect(connect) = &packet { connect.protocol_version } else { version };
             let mut again = BytesMut::new();
             encode(&packet, version, &mut again).unwrap();
-            assert!(again.len() <= used, "{used} bytes were rewritten as {}", again.len());
+            // Only a DISCONNECT grows, by the length of its empty list of properties.
+            let most = if matches!(packet, Packet::Disconnect(_)) { used.max(4) } else { used };
+            assert!(again.len() <= most, "{used} bytes were rewritten as {}", again.len());
             assert_eq!(corpus::read(version, on, &again).as_ref(), Ok(&packet));
         }
         Ok(None) => tally.unfinished += 1,
