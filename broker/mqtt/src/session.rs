@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_codec::packet::PublishProperties;
 use covey_codec::{MqttStr, PacketId, ProtocolVersion, QoS, ReasonCode};
+use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
@@ -211,5 +212,8 @@ pub trait Session: Send + Sync + 'static {
     fn received(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static;
 
     /// Ends the connection's ownership. Called exactly once, also if the connection broke.
-    fn end(&self, ended: Ended);
+    ///
+    /// Returns a future that resolves when the end is committed, if the order of the end and what the client does next matters:
+    /// for a durable session and for one with a will. The end does not depend on the future.
+    fn end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>>;
 }

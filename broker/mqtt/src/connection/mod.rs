@@ -34,6 +34,7 @@ mod keep_alive;
 mod limits;
 mod open;
 mod outbound;
+mod owned;
 mod pace;
 mod packet_ids;
 mod replies;
@@ -196,7 +197,7 @@ where
             let handshake::RefusedClient { refusal, output } = *refused;
             context.observer.rejected(refusal.rejected);
             info!(reason = refusal.rejected.text(), detail = %refusal.detail, "connection refused");
-            wire::say_goodbye(io, output).await;
+            wire::say_goodbye(io, output, None).await;
         }
     }
 }

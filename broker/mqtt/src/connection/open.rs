@@ -27,12 +27,13 @@ use super::deliveries::Deliveries;
 use super::filters::Filters;
 use super::guard::{Denied, Guard, Principal};
 use super::keep_alive::KeepAlive;
+use super::owned::Owned;
 use super::pace::Pace;
 use super::packet_ids::PacketIds;
 use super::replies::{Order, Replies, Reply};
 use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodbye};
-use crate::session::{Ended, Event, Session, Sessions};
+use crate::session::{Event, Session, Sessions};
 
 /// Most events of the session that are handled in one turn.
 const EVENTS_PER_TURN: usize = 64;
@@ -84,33 +85,6 @@ impl Accepts {
             topic_alias_maximum: properties.topic_alias_maximum,
             reasons: properties.request_problem_information != Some(false),
         }
-    }
-}
-
-/// A session that is ended when this value is dropped, so that it ends with its connection in every case.
-pub(super) struct Owned<S: Session> {
-    session: S,
-    /// How the session is ended; set before the drop if the connection ended regularly.
-    ended: Ended,
-}
-
-impl<S: Session> Owned<S> {
-    pub(super) fn new(session: S) -> Self {
-        Self { session, ended: Ended { drop_will: false, expiry: None } }
-    }
-}
-
-impl<S: Session> std::ops::Deref for Owned<S> {
-    type Target = S;
-
-    fn deref(&self) -> &S {
-        &self.session
-    }
-}
-
-impl<S: Session> Drop for Owned<S> {
-    fn drop(&mut self) {
-        self.session.end(self.ended);
     }
 }
 
@@ -238,9 +212,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) async fn run<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, mut io: IO) {
         info!(user = self.principal.name(), "connection opened");
         let ending = self.serve(&mut io).await;
-        let Self { context, version, mut session, mut output, .. } = *self;
-        session.ended = ending.ended;
-        drop(session);
+        let Self { context, version, session, mut output, .. } = *self;
+        // A client that has sent DISCONNECT may wait for the close and then connect to another node, which must find its will
+        // dropped ([MQTT-3.14.4-3]).
+        let committed = session.end(ending.ended).filter(|_| ending.closed == Closed::Client);
         context.observer.closed(ending.closed);
         let code = ending.code.map(u8::from);
         info!(reason = ending.closed.text(), code, detail = %ending.detail, "connection closed");
@@ -254,7 +229,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
         }
         if ending.closed != Closed::WriteTimeout {
-            say_goodbye(io, output).await;
+            say_goodbye(io, output, committed).await;
         }
     }
 

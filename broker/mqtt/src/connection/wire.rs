@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use covey_codec::{DecodeError, Decoder, EncodeError, Packet, ProtocolVersion, encode};
+use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, timeout};
 
@@ -23,6 +24,8 @@ const HEAP_READ: usize = 16 * 1024;
 const HIGH_WATER: usize = 64 * 1024;
 /// Time to send the last packet and for the peer to close.
 const LINGER: Duration = Duration::from_secs(1);
+/// Time for which the close waits for the end of the session, which may take an election.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes that are read before CONNECT is complete or has room in the budget. Most CONNECTs are smaller.
 pub(super) const FIRST_READ: usize = 1024;
@@ -290,14 +293,32 @@ pub(super) async fn peek_read<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut In
 
 /// Writes the remaining bytes, closes the writing side and reads until the peer closes, for at most [`LINGER`]. Closing
 /// a socket with unread bytes would reset the connection, and the peer would lose the last packet.
-pub(super) async fn say_goodbye<IO: AsyncRead + AsyncWrite + Unpin>(mut io: IO, mut output: Output) {
+///
+/// Waits for `ended` first, unless the peer closes or [`END_TIMEOUT`] passes.
+pub(super) async fn say_goodbye<IO: AsyncRead + AsyncWrite + Unpin>(
+    mut io: IO,
+    mut output: Output,
+    ended: Option<BoxFuture<'static, ()>>,
+) {
+    if let Some(ended) = ended {
+        tokio::select! {
+            _ = timeout(END_TIMEOUT, ended) => {}
+            _ = read_to_end(&mut io) => {}
+        }
+    }
     let farewell = async {
         poll_fn(|cx| output.poll_write(&mut io, cx)).await?;
         io.shutdown().await?;
-        let mut rest = [0; 512];
-        while io.read(&mut rest).await? > 0 {}
-        io::Result::Ok(())
+        read_to_end(&mut io).await
     };
     // Errors no longer matter: the connection has ended.
     drop(timeout(LINGER, farewell).await);
+}
+
+/// Discards what the peer sends until it closes.
+async fn read_to_end<IO: AsyncRead + Unpin>(io: &mut IO) -> io::Result<()> {
+    // On the heap: the task of every connection has room for its largest state.
+    let mut rest = vec![0; 512];
+    while io.read(&mut rest).await? > 0 {}
+    Ok(())
 }

@@ -134,6 +134,7 @@ impl NodeSessions {
             owner: claimed.owner,
             epoch,
             connection,
+            has_will: request.will.is_some(),
             events: Mutex::new(Some(events)),
             qos0_room: qos0_room(),
             state: Mutex::new(state),

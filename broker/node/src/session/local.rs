@@ -37,6 +37,8 @@ pub(super) struct LocalSession {
     pub(super) epoch: NodeEpoch,
     /// The connection, as in the claim.
     pub(super) connection: ConnectionId,
+    /// Whether the claim had a will.
+    pub(super) has_will: bool,
     /// Events for the connection; `None` once `Close` was sent, after which the channel ends.
     pub(super) events: Mutex<Option<mpsc::Sender<Event>>>,
     /// Has a permit for each byte of QoS 0 messages that may still wait for the connection.

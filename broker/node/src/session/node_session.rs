@@ -8,6 +8,7 @@ use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use covey_core::shard::{End, Operation, Outcome, Publication};
 use covey_mqtt::session::{Close, Ended, Message, Published, Session, Subscription};
 use covey_supervise::caught;
+use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -268,7 +269,7 @@ impl Session for NodeSession {
         }
     }
 
-    fn end(&self, ended: Ended) {
+    fn end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>> {
         let local = &self.local;
         let shard = self.shard();
         shard.let_go(&local.client, local.owner);
@@ -279,11 +280,12 @@ impl Session for NodeSession {
         local.taken.notify_waiters();
         // A session that was taken over or closed by the node has been removed already.
         if !self.context.registry.remove(local) {
-            return;
+            return None;
         }
         let expiry = ended.expiry.map(whole_seconds);
         let end = End { client: local.client.clone(), owner: local.owner, expiry, drop_will: ended.drop_will };
-        // Resent until it is answered; the answer is not needed.
-        drop(shard.call(Operation::End(end)));
+        // Resent until it is answered, also if nobody waits for that.
+        let committed = shard.call(Operation::End(end));
+        (local.has_will || local.is_durable()).then(|| committed.map(drop).boxed())
     }
 }

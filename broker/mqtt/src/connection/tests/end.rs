@@ -286,3 +286,18 @@ async fn a_panic_ends_only_the_connection_that_it_is_in() {
     assert!(bench.counts.has(Count::Rejected(Rejected::InternalError)));
     other.ping().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn after_a_disconnect_the_close_waits_until_the_end_of_the_session_is_committed() {
+    for (is_committed, waited) in [(true, Duration::ZERO), (false, 4 * SECOND)] {
+        let bench = Bench::new();
+        let mut client = bench.connect(V5).await;
+        bench.fake.set(|state| state.hold = true);
+        client.send(Packet::Disconnect(Disconnect::new(ReasonCode::NORMAL_DISCONNECTION))).await;
+        client.expect_silence(SECOND).await;
+        if is_committed {
+            bench.fake.complete(0);
+        }
+        assert_eq!(client.expect_close().await, waited);
+    }
+}

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
 use covey_contract::access::CertificateName;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -216,8 +217,8 @@ impl Session for FakeSession {
         self.0.answer(Call::Received(packet_id), known)
     }
 
-    fn end(&self, ended: Ended) {
-        self.0.state.lock().calls.push(Call::End(ended));
+    fn end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>> {
+        Some(Box::pin(self.0.answer(Call::End(ended), ())))
     }
 }
 

@@ -28,7 +28,7 @@ struct Outgoing {
     client: Box<str>,
     /// Owner epoch of the holder.
     owner: OwnerEpoch,
-    /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`].
+    /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`]; 0 once the connection has ended.
     window: usize,
     /// Sequence number from which the next delivery is taken.
     next: InboxSeq,
@@ -126,6 +126,14 @@ impl Deliveries {
             self.sessions.remove(&id);
         }
         self.acknowledged.remove(&(client.into(), owner));
+    }
+
+    /// Sends nothing more to an owner whose connection has ended, before that is committed: it would count as sent.
+    pub(super) fn stop(&mut self, client: &str, owner: OwnerEpoch, state: &ShardState) {
+        let outgoing = state.session_of(client).and_then(|(id, _)| self.sessions.get_mut(&id));
+        if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.owner == owner) {
+            outgoing.window = 0;
+        }
     }
 
     /// Stops all deliveries over a link that has ended.
@@ -410,6 +418,9 @@ mod tests {
         world.deliveries = Deliveries::new(&world.state);
         assert_eq!(world.publish(1, None), []);
         assert_eq!(flags(&world.connect(9)), [(0, true), (1, true), (2, true), (3, true), (4, false)]);
+        world.deliveries.stop("c", world.owner, &world.state);
+        assert_eq!(world.publish(1, None), []);
+        assert_eq!(flags(&world.connect(9))[4..], [(4, true), (5, false)]);
     }
 
     #[test]

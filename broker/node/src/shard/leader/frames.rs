@@ -32,7 +32,12 @@ impl Leader {
                 }
             }
             ToShard::Open(held) => self.open(term, link, held),
-            ToShard::Call { id, operation } => on_call(term, link, id, operation),
+            ToShard::Call { id, operation } => {
+                if let Operation::End(end) = &operation {
+                    term.deliveries.stop(&end.client, end.owner, &self.replica.state.lock());
+                }
+                on_call(term, link, id, operation);
+            }
             ToShard::Enqueue(enqueue) => on_enqueue(term, link, enqueue),
             ToShard::Qos0 { topic, publisher, retain, receivers, expiry, body } => {
                 let message = Qos0 { topic, publisher, retain, receivers, expiry, body };
