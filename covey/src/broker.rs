@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use covey_broker::Options;
 use covey_contract::config::Config;
 use covey_contract::names;
-use rustix::process::{Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
 use tokio_util::sync::CancellationToken;
 
 use crate::logging::Logging;
@@ -27,6 +27,7 @@ pub(crate) struct Arguments {
 /// Runs the broker until shutdown.
 pub(crate) async fn run(arguments: Arguments, mut logging: Logging, shutdown: CancellationToken) -> anyhow::Result<()> {
     arguments.parent.map(end_with).transpose()?;
+    raise_descriptor_limit();
     let config = Config::load(&arguments.config)?;
     let settings = config.paths.access.clone();
     logging.look(&settings).await;
@@ -34,6 +35,14 @@ pub(crate) async fn run(arguments: Arguments, mut logging: Logging, shutdown: Ca
     let commit = option_env!("COVEY_COMMIT").unwrap_or("unknown").to_owned();
     covey_broker::run(Options { config, name: arguments.name, commit }, shutdown).await?;
     Ok(())
+}
+
+/// Raises the soft limit of open files, which is often 1,024, to the hard one. Each client takes one.
+fn raise_descriptor_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        tracing::warn!(%error, "failed to raise the limit of open files");
+    }
 }
 
 fn end_with(parent: i32) -> anyhow::Result<()> {

@@ -874,12 +874,12 @@ alerts:
   expr: process_open_fds{job="mqtt-broker"} / process_max_fds{job="mqtt-broker"} > {raise}
   summary: Broker {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} is short of file descriptors
   description: '{{ $value | humanizePercentage }} of the descriptors are in use; {raise} (as a ratio) is the limit of this alert.'
-  meaning: At the limit no client can connect and no file can be opened.
+  meaning: From seven eighths of the limit on no client can connect. The rest is kept for files and for other brokers.
   steps:
   - compare with the number of connections; far more descriptors than connections are a leak; report it
   - raise the limit of the container runtime (LimitNOFILE)
   avoid: Do not ignore it; without a free descriptor a log segment cannot be opened, and the process ends.
-  clients: Nothing yet. At the limit new connections are not accepted.
+  clients: Nothing yet. From seven eighths of the limit on new connections are closed, counted as overload.
   resolved: The panel "Open file descriptors" is below the threshold.
   panels: [Open file descriptors, Connections by broker]
 - name: MqttCertificateUnusable

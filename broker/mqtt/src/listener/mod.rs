@@ -6,7 +6,7 @@
 //!
 //! There is one [`Listener`] per configured port. Invariants: every socket is either served by one task of the node's
 //! [`Drain`](crate::connection::Drain), or closed at once and counted. Running out of file descriptors slows down
-//! accepting but never ends it.
+//! accepting but never ends it. Clients never get the last eighth of them, because a node that cannot open a file ends.
 
 pub(crate) mod certificate;
 mod certificate_names;
@@ -17,10 +17,12 @@ mod web_socket;
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_contract::listen::listen;
+use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
@@ -109,12 +111,12 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         }
     }
 
-    /// Spawns the task of a socket, or closes the socket if too many wait.
+    /// Spawns the task of a socket, or closes the socket if too many wait or few file descriptors are left.
     fn serve(&self, socket: TcpStream, peer: SocketAddr) {
         let peer = peer.ip().to_canonical();
         // Proxies forward the clients of many addresses.
         let source = Some(peer).filter(|peer| !self.transport.is_proxy(*peer));
-        let Some(place) = self.context.places().take(source) else {
+        let Some(place) = self.context.places().take(source).filter(|_| !is_in_reserve(&socket)) else {
             self.context.observer().rejected(Rejected::Overload);
             return;
         };
@@ -125,6 +127,12 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         let (transport, context) = (Arc::clone(&self.transport), Arc::clone(&self.context));
         self.context.drain().tasks().spawn(async move { transport.serve(socket, arrival, context).await });
     }
+}
+
+/// Returns whether the socket has one of the last eighth of the file descriptors. A new one has the lowest free number.
+fn is_in_reserve(socket: &TcpStream) -> bool {
+    let number = u64::from(socket.as_raw_fd().unsigned_abs());
+    getrlimit(Resource::Nofile).current.is_some_and(|limit| number >= limit - limit / 8)
 }
 
 /// Sends small packets at once, and finds out when the other end is gone.

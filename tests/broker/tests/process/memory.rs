@@ -7,7 +7,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use covey_codec::packet::{Connect, Publish};
 use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode, encode};
 use covey_tests::client::{Client, Options};
-use covey_tests::local::{Local, free_port};
+use covey_tests::local::{Local, binary, free_port};
 use covey_tests::{Result, wait};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -86,6 +86,20 @@ async fn clients_that_are_not_admitted_cannot_fill_the_memory() -> Result<()> {
     let dispatcher = Options::new("d", "dispatcher", &local.password("dispatcher")?);
     let (client, _) = Client::admitted(&address, &dispatcher).await?;
     client.leave().await?;
+    drop(kept);
+    local.stop().await
+}
+
+#[tokio::test]
+async fn clients_get_the_file_descriptors_up_to_the_hard_limit_except_a_reserve() -> Result<()> {
+    let (folder, mut limited) = (folder().await?, tokio::process::Command::new("prlimit"));
+    limited.arg("--nofile=200:400").arg(binary()?);
+    let local = Local::start_by(limited, &manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
+    let mut kept = sockets(&local.address(0), 400, b"").await?;
+    let last = tokio::time::timeout(STEP, kept.last_mut().context("no socket")?.read_u8()).await;
+    assert!(matches!(last, Ok(Err(_))), "the last socket is not closed: {last:?}");
+    let open = std::fs::read_dir(format!("/proc/{}/fd", local.pid(0)?))?.count();
+    assert!((330..370).contains(&open), "{open} descriptors are open");
     drop(kept);
     local.stop().await
 }

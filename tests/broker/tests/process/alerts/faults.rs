@@ -310,8 +310,8 @@ async fn all_ready(local: &Local) -> Option<()> {
 async fn few_descriptors(local: &Local) -> Result<()> {
     loop {
         let open = std::fs::read_dir(format!("/proc/{}/fd", local.pid(2)?))?.count();
-        limit_descriptors(local, Some(open as u64 * 10 / 9 + 1))?;
-        sleep(Duration::from_secs(1)).await;
+        limit_descriptors(local, Some(open as u64 * 6 / 5))?;
+        sleep(Duration::from_millis(100)).await;
     }
 }
 
