@@ -2,10 +2,10 @@ package main
 
 import (
 	"context"
-	"errors"
 	"flag"
 	"fmt"
-	"strconv"
+
+	"covey/tests/clients/delivery"
 )
 
 // verify checks a worker's journal against a publisher's.
@@ -30,71 +30,24 @@ func verify(_ context.Context, args []string) error {
 	return err
 }
 
-// job is one published message: the topics of several publishers have the same numbers.
-type job struct {
-	topic  string
-	number int
-}
-
-// judge checks that every acknowledged job arrived, the first arrivals of each topic in order, and that every reconnect of
-// the worker found its session. It returns a summary, and an error with every problem.
+// judge returns the verdict on the journals of a worker and a publisher. Their jobs have QoS 1, so any may arrive again.
 func judge(received, sent []record, count int) (string, error) {
-	arrivals, last, connections, fresh, repeats := map[job]bool{}, map[string]int{}, 0, 0, 0
-	var problems []error
+	var ledger delivery.Ledger
 	for _, r := range received {
 		switch r.Kind {
 		case kindConnected:
-			connections++
-			if connections > 1 && !r.SessionPresent {
-				fresh++
+			ledger.Connections++
+			if ledger.Connections > 1 && !r.SessionPresent {
+				ledger.SessionsLost++
 			}
 		case kindJob:
-			number, err := strconv.Atoi(r.Payload)
-			if err != nil {
-				problems = append(problems, fmt.Errorf("received %q, which was never published", r.Payload))
-				continue
-			}
-			if arrivals[job{r.Topic, number}] {
-				repeats++
-				continue
-			}
-			arrivals[job{r.Topic, number}] = true
-			if number < last[r.Topic] {
-				problems = append(problems, fmt.Errorf("job %d of %s arrived for the first time after job %d", number, r.Topic, last[r.Topic]))
-			}
-			last[r.Topic] = max(last[r.Topic], number)
+			ledger.Arrivals = append(ledger.Arrivals, delivery.Arrival{Topic: r.Topic, Payload: r.Payload, MayRepeat: true})
 		}
 	}
-	acknowledged, lost := 0, []job{}
 	for _, r := range sent {
-		if r.Kind != kindAcknowledged {
-			continue
-		}
-		acknowledged++
-		if sent := (job{r.Topic, r.Number}); !arrivals[sent] {
-			lost = append(lost, sent)
+		if r.Kind == kindAcknowledged {
+			ledger.Acknowledged = append(ledger.Acknowledged, delivery.Job{Topic: r.Topic, Number: r.Number})
 		}
 	}
-	if len(lost) > 0 {
-		problems = append(problems, fmt.Errorf("%d acknowledged jobs never arrived: %s", len(lost), some(lost)))
-	}
-	if fresh > 0 {
-		problems = append(problems, fmt.Errorf("%d reconnects without session present", fresh))
-	}
-	if acknowledged < count {
-		problems = append(problems, fmt.Errorf("%d jobs acknowledged instead of %d", acknowledged, count))
-	}
-	if acknowledged == 0 || connections == 0 {
-		problems = append(problems, errors.New("nothing to verify: the journals show no acknowledgement or no connection"))
-	}
-	return fmt.Sprintf("%d jobs acknowledged, %d arrived (%d more than once), %d connections of the worker",
-		acknowledged, len(arrivals), repeats, connections), errors.Join(problems...)
-}
-
-// some returns the first ten jobs as text.
-func some(jobs []job) string {
-	if len(jobs) > 10 {
-		return fmt.Sprintf("%v and %d more", jobs[:10], len(jobs)-10)
-	}
-	return fmt.Sprint(jobs)
+	return ledger.Judge(count)
 }
