@@ -40,7 +40,7 @@ func TestMosquittoBridge(t *testing.T) {
 	for number, name := range []string{"mqttv311-mqtt", "mqttv311-mqtts", "mqttv50-mqtt", "mqttv50-mqtts"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			r := run{t, program, "mqtt", 5, "programs/" + t.Name(), t.Name()}
+			r := run{t, brokers, program, "mqtt", 5, "programs/" + t.Name(), t.Name()}
 			far := r.connect("far", 2, r.login())
 			far.subscribe(r.topic+"/out/#", 1)
 			version, scheme, _ := strings.Cut(name, "-")

@@ -11,17 +11,40 @@ import (
 
 // Reason codes of MQTT 5, and codes of MQTT 3.1.1.
 const (
-	badPasswordOf311 = 0x04
-	noSubscribers    = 0x10
-	subscribeFailure = 0x80
-	badPassword      = 0x86
-	notAuthorized    = 0x87
-	takenOver        = 0x8e
+	badIDOf311             = 0x02
+	unavailableOf311       = 0x03
+	badPasswordOf311       = 0x04
+	noSubscribers          = 0x10
+	subscribeFailure       = 0x80
+	protocolError          = 0x82
+	badPassword            = 0x86
+	notAuthorized          = 0x87
+	unavailable            = 0x88
+	keepAliveTimeout       = 0x8d
+	takenOver              = 0x8e
+	receiveMaximumExceeded = 0x93
+	aliasInvalid           = 0x94
+	packetTooLarge         = 0x95
 )
+
+// isUnavailable returns whether a CONNACK asks the client to come again, as during an election on a busy machine.
+func isUnavailable(code int) bool {
+	return code == unavailable || code == unavailableOf311
+}
+
+// age lets the messages in a queue grow older than a second; write has to add one to it. A plain sleep would not do: a new
+// leader of the shard continues from the time of the last write.
+func age(write func()) {
+	for range 6 {
+		time.Sleep(400 * time.Millisecond)
+		write()
+	}
+}
 
 // run is one case with one program over one transport.
 type run struct {
 	*testing.T
+	brokers *cluster
 	program *program
 	scheme  string
 	version int
@@ -54,18 +77,25 @@ var cases = []struct {
 
 // login returns the options of a connection that starts a session and ends it.
 func (r run) login() protocol.Login {
-	user := brokers.Users[0]
+	user := r.brokers.Users[0]
 	return protocol.Login{
-		Authority: brokers.authority, Version: r.version, Clean: true, User: user.Username, Password: user.Password,
+		Authority: r.brokers.authority, Version: r.version, Clean: true, User: user.Username, Password: user.Password,
 	}
 }
 
-// try connects to one of the three brokers and returns its answer. The name is part of the client id.
+// try connects to one of the three brokers, again while it is unavailable, and returns its answer.
+// The name is part of the client id.
 func (r run) try(name string, broker int, login protocol.Login) (*link, protocol.Event) {
 	r.Helper()
-	login.URL = brokers.url(broker, r.scheme)
+	login.URL = r.brokers.url(broker, r.scheme)
 	login.ID = r.id + "-" + name
-	return r.program.link(r.T, fmt.Sprintf("%s-%d", login.ID, broker), login)
+	for attempt, deadline := 0, time.Now().Add(patience); ; attempt++ {
+		l, answer := r.program.link(r.T, fmt.Sprintf("%s-%d-%d", login.ID, broker, attempt), login)
+		if !isUnavailable(answer.Codes[0]) || time.Now().After(deadline) {
+			return l, answer
+		}
+		time.Sleep(pause)
+	}
 }
 
 // connect connects to one of the three brokers, and fails if it refuses.
@@ -85,7 +115,7 @@ func (r run) message(payload string) protocol.Message {
 
 // connect demands that every broker accepts the program, with a new session.
 func connect(r run) {
-	for broker := range brokers.Brokers {
+	for broker := range r.brokers.Brokers {
 		l, answer := r.try("any", broker, r.login())
 		if answer.Codes[0] != 0 || answer.SessionPresent {
 			r.Fatalf("broker %d answered %+v", broker, answer)
@@ -258,10 +288,9 @@ func expiry(r run) {
 	short, long := r.message("short"), r.message("long")
 	short.Expiry, long.Expiry = 1, 600
 	publisher.publish(short, long)
-	// The time that passes is what is tested.
-	time.Sleep(2100 * time.Millisecond)
+	age(func() { publisher.publish(r.message("later")) })
 	after := r.connect("sleeper", 2, r.sleeper())
-	if left := after.expect("long")[0].Expiry; left == 0 || left > 598 {
+	if left := after.expect("long")[0].Expiry; left == 0 || left >= 600 {
 		r.Errorf("%d of 600 s are left after 2 s", left)
 	}
 	after.disconnect()

@@ -21,19 +21,23 @@ import (
 	"time"
 )
 
-// schemes are the names and protocols of the listeners, in the order of the manifest.
-var schemes = []string{"mqtt", "mqtts", "ws", "wss"}
+// schemes are the names of the listeners, in the order of the manifest.
+var schemes = []string{"mqtt", "mqtts", "ws", "wss", "proxy"}
 
+// The manifest gives a broker that gets no processor for some seconds more time before it closes its clients.
 const manifest = `apiVersion: covey.io/v1alpha1
 kind: MqttCluster
 metadata: {name: prod}
 spec:
   replicas: 3
+  fence: {closeClientsAfter: 10s}
+  mqtt: {maxKeepAlive: 60s, topicAliasMaximum: 8}
   listeners:
   - {name: mqtt, protocol: mqtt, port: 1883}
   - {name: mqtts, protocol: mqtts, port: 8883, tls: {secretName: prod-tls}}
   - {name: ws, protocol: ws, port: 8080}
   - {name: wss, protocol: wss, port: 8443, tls: {secretName: prod-tls}}
+  - {name: proxy, protocol: mqtt, port: 1884, proxyProtocol: {trusted: [127.0.0.0/8]}}
 ---
 apiVersion: covey.io/v1alpha1
 kind: MqttUser
@@ -41,7 +45,9 @@ metadata: {name: program}
 spec:
   clusterRef: {name: prod}
   authentication: {password: {generate: true}}
-  acl: [{allow: [Publish, Subscribe], topics: ["programs/#"]}]
+  acl:
+  - {allow: [Publish, Subscribe], topics: ["programs/#", "+/dollar/#", "$app/dollar/#"]}
+  - {deny: [Subscribe], topics: [programs/denied]}
 ---
 apiVersion: covey.io/v1alpha1
 kind: MqttUser
@@ -50,6 +56,7 @@ spec:
   clusterRef: {name: prod}
   username: "scram,a=b"
   authentication: {password: {generate: true, mechanism: Scram}}
+  acl: [{allow: [Publish, Subscribe], topics: ["programs/#"]}]
 ---
 apiVersion: v1
 kind: Secret
@@ -71,65 +78,115 @@ type cluster struct {
 	Users   []struct{ Username, Password string }
 	// authority is the file with the certificate that signed that of the brokers.
 	authority string
-	report    string
+	// folder has the manifest and the data.
+	folder string
+	// local is the process of `covey local`.
+	local *exec.Cmd
 }
 
-// brokers are shared by all tests.
-var brokers cluster
+// brokers are shared by all tests that kill none.
+var brokers = &cluster{}
 
 func TestMain(m *testing.M) {
-	code, err := withBrokers(m.Run)
-	if err != nil {
+	code := 1
+	if err := brokers.start(); err != nil {
 		fmt.Fprintln(os.Stderr, "the brokers:", err)
-		code = 1
+	} else {
+		code = m.Run()
 	}
+	brokers.stop(code != 0)
 	os.Exit(code)
 }
 
-// withBrokers starts three brokers with `covey local` for the time of run.
-func withBrokers(run func() int) (int, error) {
-	folder, err := os.MkdirTemp("", "covey-programs")
-	if err != nil {
-		return 0, err
+// ownCluster starts three brokers for a test that kills some. The test must not be parallel: others could take the ports.
+func ownCluster(t *testing.T) *cluster {
+	t.Helper()
+	c := &cluster{}
+	t.Cleanup(func() { c.stop(t.Failed()) })
+	if err := c.start(); err != nil {
+		t.Fatal(err)
 	}
-	defer os.RemoveAll(folder)
+	return c
+}
+
+// start starts three brokers with `covey local` and waits until they are ready. Call stop also after an error.
+func (c *cluster) start() (err error) {
+	if c.folder, err = os.MkdirTemp("", "covey-programs"); err != nil {
+		return err
+	}
 	certificate, key, err := certificate()
 	if err != nil {
-		return 0, err
+		return err
 	}
-	brokers.authority = filepath.Join(folder, "ca.crt")
-	brokers.report = filepath.Join(folder, "data", "connect.json")
-	file := filepath.Join(folder, "cluster.yaml")
-	if err := os.WriteFile(brokers.authority, certificate, 0o600); err != nil {
-		return 0, err
+	c.authority = filepath.Join(c.folder, "ca.crt")
+	file := filepath.Join(c.folder, "cluster.yaml")
+	if err := os.WriteFile(c.authority, certificate, 0o600); err != nil {
+		return err
 	}
 	if err := os.WriteFile(file, fmt.Appendf(nil, manifest, certificate, key), 0o600); err != nil {
-		return 0, err
+		return err
 	}
 	port, err := freePorts(10 * len(schemes))
 	if err != nil {
-		return 0, err
+		return err
 	}
-	command := exec.Command(os.Getenv("COVEY_BINARY"), "local", file, "--data", filepath.Dir(brokers.report),
+	command := exec.Command(os.Getenv("COVEY_BINARY"), "local", file, "--data", filepath.Join(c.folder, "data"),
 		"--port", fmt.Sprint(port), "--output", "json", "--log", "error")
 	command.Stderr = os.Stderr
 	output, err := command.StdoutPipe()
 	if err != nil {
-		return 0, err
+		return err
 	}
 	if err := command.Start(); err != nil {
-		return 0, fmt.Errorf("COVEY_BINARY must name the covey binary: %w", err)
+		return fmt.Errorf("COVEY_BINARY must name the covey binary: %w", err)
 	}
-	defer command.Wait()
-	defer command.Process.Signal(syscall.SIGTERM)
+	c.local = command
 	line, err := bufio.NewReader(output).ReadBytes('\n')
 	if err != nil {
-		return 0, fmt.Errorf("covey local ended before it was ready: %w", err)
+		return fmt.Errorf("covey local ended before it was ready: %w", err)
 	}
-	if err := brokers.read(line); err != nil {
-		return 0, err
+	return c.read(line)
+}
+
+// stop ends the brokers. It removes their data and logs unless a test has failed.
+func (c *cluster) stop(failed bool) {
+	if c.local != nil {
+		_ = c.local.Process.Signal(syscall.SIGTERM)
+		_ = c.local.Process.Signal(syscall.SIGCONT)
+		_ = c.local.Wait()
 	}
-	return run(), nil
+	if failed {
+		fmt.Fprintln(os.Stderr, "the logs of the brokers are kept in", c.folder)
+		return
+	}
+	os.RemoveAll(c.folder)
+}
+
+// kill kills a broker, at most once. It stays dead until revive, because `covey local` is stopped for that time.
+func (c *cluster) kill(t *testing.T, broker int) {
+	t.Helper()
+	if err := c.local.Process.Signal(syscall.SIGSTOP); err != nil {
+		t.Fatal(err)
+	}
+	if err := syscall.Kill(c.Brokers[broker].PID, syscall.SIGKILL); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// revive has the killed broker started, and waits until it is ready: only then the report has its new process.
+func (c *cluster) revive(t *testing.T, broker int) {
+	t.Helper()
+	if err := c.local.Process.Signal(syscall.SIGCONT); err != nil {
+		t.Fatal(err)
+	}
+	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(pause) {
+		var now cluster
+		report, err := os.ReadFile(filepath.Join(c.folder, "data", "connect.json"))
+		if err == nil && now.read(report) == nil && now.Brokers[broker].PID != c.Brokers[broker].PID && now.Brokers[broker].PID != 0 {
+			return
+		}
+	}
+	t.Fatalf("the killed broker is not ready after %v", patience)
 }
 
 func (c *cluster) read(report []byte) error {

@@ -69,11 +69,9 @@ func TestMosquittoCommands(t *testing.T) {
 		}},
 		{"expiry", func(c commands) {
 			c.sleep("1")
-			for payload, expiry := range map[string]string{"short": "1", "long": "600"} {
-				c.publish("-m", payload, "-D", "publish", "message-expiry-interval", expiry)
-			}
-			// The time that passes is what is tested.
-			time.Sleep(2100 * time.Millisecond)
+			c.publish("-m", "short", "-D", "publish", "message-expiry-interval", "1")
+			c.publish("-m", "long", "-D", "publish", "message-expiry-interval", "600")
+			age(func() { c.publish("-m", "later") })
 			c.expect("long", c.wake("1", 1))
 		}},
 		{"alias", func(c commands) {

@@ -13,7 +13,6 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-	"time"
 
 	"covey/tests/programs/protocol"
 )
@@ -84,55 +83,35 @@ func open(t *testing.T) *page {
 	return p
 }
 
-// TestPageAndADeadBroker runs before the tests that are parallel, because they need all brokers.
+// TestPageAndADeadBroker kills the broker of a page while messages are on their way to it. The broker stays dead.
 func TestPageAndADeadBroker(t *testing.T) {
-	p := open(t)
-	r := run{t, p.program, "wss", 5, "programs/page", "page"}
+	own, p := ownCluster(t), open(t)
+	r := run{t, own, p.program, "wss", 5, "programs/page", "page"}
 	login := r.sleeper()
-	login.Others = []string{brokers.url(1, "wss"), brokers.url(2, "wss")}
-	reader, publisher := r.connect("reader", 0, login), r.connect("publisher", 1, r.login())
+	login.Others = []string{own.url(1, "wss"), own.url(2, "wss")}
+	// The page takes the messages more slowly than they are published.
+	login.ReceiveMaximum = 2
+	reader := r.connect("reader", 0, login)
 	reader.subscribe(r.topic, 2)
-	var want []string
-	for batch := range 20 {
-		if batch == 5 {
-			brokers.kill(t, 0)
+	publisher := newClient(t, own, 5, "publisher").connect(1)
+	want := numbers(100)
+	for number, payload := range want {
+		if number == 50 {
+			reader.expect(want[0])
+			own.kill(t, 0)
+			publisher.settle()
 		}
-		var messages []protocol.Message
-		for number := range 10 {
-			want = append(want, fmt.Sprint(10*batch+number))
-			// Only messages that are published at QoS 2 arrive once.
-			messages = append(messages, protocol.Message{Topic: r.topic, Payload: want[len(want)-1], QoS: 2})
-		}
-		publisher.publish(messages...)
+		// Only messages that are published at QoS 2 arrive once.
+		publisher.request(message(r.topic, payload, 2))
 	}
-	reader.expect(want...)
+	publisher.settle()
 	next(reader, reader.events.ended, "the end of the first connection")
+	reader.expect(want[1:]...)
+	publisher.publish(message(r.topic, marker, 2))
+	reader.expect(marker)
 	p.mutex.Lock()
-	if !slices.Equal(p.shown, want) {
+	defer p.mutex.Unlock()
+	if !slices.Equal(p.shown, append(want, marker)) {
 		t.Errorf("the page shows %v", p.shown)
 	}
-	p.mutex.Unlock()
-	brokers.awaitAll(t)
-}
-
-// kill kills a broker. `covey local` starts it again.
-func (c *cluster) kill(t *testing.T, broker int) {
-	t.Helper()
-	if err := syscall.Kill(c.Brokers[broker].PID, syscall.SIGKILL); err != nil {
-		t.Fatal(err)
-	}
-}
-
-// awaitAll waits until a killed broker is ready again: only then the report has its new process.
-func (c *cluster) awaitAll(t *testing.T) {
-	t.Helper()
-	old := c.Brokers
-	isSame := func(a, b broker) bool { return a.PID == b.PID }
-	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
-		report, err := os.ReadFile(c.report)
-		if err == nil && c.read(report) == nil && !slices.EqualFunc(old, c.Brokers, isSame) {
-			return
-		}
-	}
-	t.Fatalf("the killed broker is not ready after %v", patience)
 }

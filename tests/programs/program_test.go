@@ -16,6 +16,9 @@ import (
 // patience is how long a test waits for what has to happen. A JVM on a busy machine needs half of it to start.
 const patience = time.Minute
 
+// pause is the time between two attempts, or two rounds.
+const pause = 100 * time.Millisecond
+
 // program is a client program that runs.
 type program struct {
 	mutex    sync.Mutex

@@ -30,8 +30,8 @@ func TestMqttJs(t *testing.T) {
 		transport{"mqtt", 5}, transport{"mqtts", 5}, transport{"wss", 5}, transport{"mqtt", 4})
 }
 
+// TestHiveMqClient runs by itself: a JVM that starts beside the other programs may miss the 10 s for its first handshake.
 func TestHiveMqClient(t *testing.T) {
-	t.Parallel()
 	// The option makes it start faster.
 	program := start(t, "java", "-XX:TieredStopAtLevel=1", "-cp", os.Getenv("CLASSPATH"), "hivemq/Program.java")
 	all(t, program, transport{"mqtt", 5}, transport{"mqtts", 5})
@@ -54,7 +54,7 @@ func all(t *testing.T, p *program, transports ...transport) {
 				}
 				t.Run(one.name, func(t *testing.T) {
 					id := t.Name()
-					one.run(run{t, p, by.scheme, by.version, "programs/" + id, id})
+					one.run(run{t, brokers, p, by.scheme, by.version, "programs/" + id, id})
 				})
 			}
 		})

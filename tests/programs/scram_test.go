@@ -52,11 +52,11 @@ func TestScram(t *testing.T) {
 	defer cancel()
 	user, auther := brokers.Users[1], &scramAuther{t: t}
 	connect := func(password string) (*paho.Client, *paho.Connack) {
-		// An earlier test may have killed the broker.
+		// On a busy machine the broker may be unavailable for a moment.
 		for ; ctx.Err() == nil; time.Sleep(100 * time.Millisecond) {
 			socket, err := net.Dial("tcp", brokers.Brokers[0].Addresses[0])
 			if err != nil {
-				continue
+				t.Fatal(err)
 			}
 			client := paho.NewClient(paho.ClientConfig{Conn: socket, AuthHandler: auther})
 			properties := &paho.ConnectProperties{AuthMethod: scramMethod, AuthData: auther.begin(user.Username, password)}
@@ -64,7 +64,7 @@ func TestScram(t *testing.T) {
 			if connack == nil {
 				t.Fatal(err)
 			}
-			if connack.ReasonCode != 0x88 {
+			if connack.ReasonCode != unavailable {
 				return client, connack
 			}
 		}

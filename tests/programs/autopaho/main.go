@@ -19,7 +19,7 @@ import (
 	"github.com/eclipse/paho.golang/paho"
 )
 
-const patience = 20 * time.Second
+const patience = time.Minute
 
 func main() {
 	p := program{links: map[string]*autopaho.ConnectionManager{}, output: json.NewEncoder(os.Stdout)}
@@ -158,12 +158,13 @@ func configuration(login *protocol.Login) (autopaho.ClientConfig, error) {
 	config := autopaho.ClientConfig{
 		ServerUrls:                    []*url.URL{address},
 		TlsCfg:                        &tls.Config{RootCAs: roots},
+		ConnectTimeout:                patience,
 		KeepAlive:                     30,
 		CleanStartOnInitialConnection: login.Clean,
 		SessionExpiryInterval:         login.Expiry,
 		ConnectUsername:               login.User,
 		ConnectPassword:               []byte(login.Password),
-		ClientConfig:                  paho.ClientConfig{ClientID: login.ID},
+		ClientConfig:                  paho.ClientConfig{ClientID: login.ID, PacketTimeout: patience},
 	}
 	if will := login.Will; will != nil {
 		config.WillMessage = &paho.WillMessage{Topic: will.Topic, Payload: []byte(will.Payload), QoS: will.QoS, Retain: will.Retain}

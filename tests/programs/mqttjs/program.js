@@ -16,6 +16,7 @@ function program(mqtt, write) {
     const client = mqtt.connect(login.url, {
       servers,
       reconnectPeriod: login.others ? 200 : 0,
+      reconnectOnConnackError: true,
       ca: login.ca,
       protocolVersion: login.version,
       clientId: login.id,
@@ -39,7 +40,7 @@ function program(mqtt, write) {
         client.on('close', () => write({ link, ended: code }))
         resolve({ codes: [0], sessionPresent })
       })
-      client.once('error', error => error.code > 0 ? resolve({ codes: [error.code] }) : reject(error))
+      client.on('error', error => error.code > 0 ? resolve({ codes: [error.code] }) : reject(error))
       client.once('close', () => reject(new Error('closed before CONNACK')))
     })
   }

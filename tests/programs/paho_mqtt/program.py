@@ -10,7 +10,7 @@ from paho.mqtt import client as mqtt
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-PATIENCE = 20
+PATIENCE = 60
 output = threading.Lock()
 
 
