@@ -185,7 +185,7 @@ spec:
                       them (acl.anonymous). Default false.
                     type: boolean
                   userSelector:
-                    description: "Selects MqttUsers of the cluster by their labels. Absent: none. Empty ({}): all."
+                    description: "Selects MqttUsers of the cluster by their labels; a user of another namespace counts as having the label `covey.io/namespace: <its namespace>`. Absent: none. Empty ({}): all."
                     properties:
                       matchExpressions:
                         items:
@@ -375,7 +375,9 @@ spec:
                   anonymous: false
                   anonymousRules: []
                   onPartialDeny: Refuse
-                description: Anonymous clients, and subscriptions that the rules allow only in part.
+                description: >-
+                  Anonymous clients, users of other namespaces, and subscriptions that the rules
+                  allow only in part.
                 properties:
                   anonymous:
                     default: false
@@ -462,6 +464,47 @@ spec:
                         rule: "!has(self.maxQos) || !has(self.deny) || !self.deny.exists(a, a == 'Subscribe')"
                     maxItems: 32
                     type: array
+                  namespaceSelector:
+                    description: "Selects other namespaces whose MqttUsers are admitted. These write their own rules, and only the denies of this namespace's MqttAcls limit them. Absent: none. Empty ({}): all. Needs an operator that watches all namespaces. A change does not restart pods."
+                    properties:
+                      matchExpressions:
+                        items:
+                          properties:
+                            key:
+                              maxLength: 317
+                              minLength: 1
+                              type: string
+                            operator:
+                              enum:
+                              - In
+                              - NotIn
+                              - Exists
+                              - DoesNotExist
+                              type: string
+                            values:
+                              items:
+                                maxLength: 63
+                                type: string
+                              maxItems: 16
+                              type: array
+                          required:
+                          - key
+                          - operator
+                          type: object
+                          x-kubernetes-validations:
+                          - message: operators In and NotIn need values, Exists and DoesNotExist have none
+                            rule: >-
+                              (self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) >
+                              0)
+                        maxItems: 16
+                        type: array
+                      matchLabels:
+                        additionalProperties:
+                          maxLength: 63
+                          type: string
+                        maxProperties: 16
+                        type: object
+                    type: object
                   onPartialDeny:
                     default: Refuse
                     description: "Refuse: a subscription is refused unless the rules allow every topic that its filter matches. Filter: it is granted if they allow one, and the others are not delivered. Default Refuse. A change rolls the pods."
@@ -2803,8 +2846,8 @@ spec:
                   serviceAccount:
                     description: >-
                       A ServiceAccount of this namespace. The client sends the user name, and as its
-                      password a token with the audience `covey://<namespace>/<cluster>`. It is
-                      disconnected when the token ends.
+                      password a token with the audience `covey://<namespace of the
+                      cluster>/<cluster>`. It is disconnected when the token ends.
                     properties:
                       name:
                         description: Name of the ServiceAccount.
@@ -2861,15 +2904,37 @@ spec:
                 - message: "clientIdPattern must not contain / + or #: use * for any run of other characters"
                   rule: "!self.matches('[/+#]')"
               clusterRef:
-                description: The MqttCluster of the user, in the same namespace. Cannot change.
+                description: The MqttCluster of the user. Cannot change.
                 properties:
                   name:
                     description: Name of the MqttCluster.
                     maxLength: 63
                     minLength: 1
                     type: string
+                  namespace:
+                    description: "Namespace of the MqttCluster. Default: that of this object. A cluster in another one must admit this namespace with acl.namespaceSelector, and the user name must begin with `<this namespace>.`."
+                    maxLength: 63
+                    pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                    type: string
                 required:
                 - name
+                type: object
+              publishSecret:
+                description: >-
+                  Copies the generated Secret into other namespaces, as `<this namespace>.<name
+                  of this object>-mqtt`. Condition SecretPublished reports the result.
+                properties:
+                  targetNamespaces:
+                    description: "Namespaces, 1 to 8. Each must consent with the label `secrets-from.covey.io/<this namespace>: \"true\"`."
+                    items:
+                      maxLength: 63
+                      pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                      type: string
+                    maxItems: 8
+                    minItems: 1
+                    type: array
+                required:
+                - targetNamespaces
                 type: object
               username:
                 description: "MQTT user name. Default: the name of this object. Cannot change. If several MqttUsers of a cluster have it, the oldest one keeps it."
@@ -2892,7 +2957,9 @@ spec:
                 has(self.username) == has(oldSelf.username) && (!has(self.username) ||
                 self.username == oldSelf.username)
             - message: "clusterRef cannot change: create another MqttUser"
-              rule: self.clusterRef.name == oldSelf.clusterRef.name
+              rule: self.clusterRef == oldSelf.clusterRef
+            - message: "publishSecret needs a generated password: the operator copies no Secret of yours"
+              rule: "!has(self.publishSecret) || has(self.authentication.password) && !has(self.authentication.password.secretRef)"
           status:
             description: Observed state of the user.
             properties:
@@ -2911,7 +2978,7 @@ spec:
                 type: object
               conditions:
                 default: []
-                description: "Condition Ready: True when every node enforces this user."
+                description: "Condition Ready: True when every node enforces this user. With publishSecret also SecretPublished: True when every copy is up to date."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -3073,6 +3140,10 @@ rules:
 - apiGroups: [""]
   resources: [nodes]
   verbs: [list]
+# The labels of a namespace decide whether a cluster admits its users, and whether it takes copies of Secrets.
+- apiGroups: [""]
+  resources: [namespaces]
+  verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

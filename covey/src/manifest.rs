@@ -62,10 +62,12 @@ impl Manifests {
         Self { clusters: by_key(clusters), users: by_key(users), acls: by_key(acls), secrets: BTreeMap::new() }
     }
 
-    /// Returns the users of a cluster.
+    /// Returns the users of a cluster in its own namespace. Only Kubernetes knows which others it admits.
     pub(crate) fn users_of(&self, cluster: &Key) -> Vec<MqttUser> {
         let of = |user: &&MqttUser| {
-            user.metadata.namespace.as_deref() == Some(cluster.0.as_str()) && user.spec.cluster_ref.name == cluster.1
+            user.guest_from().is_none()
+                && user.cluster_namespace() == cluster.0
+                && user.spec.cluster_ref.name == cluster.1
         };
         self.users.values().filter(of).cloned().collect()
     }
@@ -84,11 +86,11 @@ impl Manifests {
         within.map(|((_, name), secret)| (name.clone(), secret.clone())).collect()
     }
 
-    /// Returns the names of the users whose cluster is not in the files.
+    /// Returns the names of the users whose cluster is not in the files, or in another namespace.
     pub(crate) fn orphans(&self) -> Vec<String> {
         let has_cluster = |user: &MqttUser| {
             let key = (user.namespace().unwrap_or_default(), user.spec.cluster_ref.name.clone());
-            self.clusters.contains_key(&key)
+            user.guest_from().is_none() && self.clusters.contains_key(&key)
         };
         self.users.values().filter(|user| !has_cluster(user)).map(MqttUser::name_any).collect()
     }
@@ -295,6 +297,9 @@ mod tests {
         assert_eq!(manifests.users_of(&key).len(), 1);
         assert!(manifests.orphans().is_empty());
         assert_eq!(parse(&user("{clusterRef: {name: other}}")).unwrap().orphans(), ["a"]);
+        let mut guest = manifests;
+        guest.users.values_mut().for_each(|user| user.spec.cluster_ref.namespace = Some("other".into()));
+        assert!(guest.users_of(&key).is_empty() && guest.orphans().len() == 1, "its cluster only has the same name");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector};
 use kube::CustomResource;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -59,17 +59,12 @@ pub struct MqttAclSpec {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Subjects {
-    /// Selects MqttUsers of the cluster by their labels. Absent: none. Empty ({}): all.
+    /// Selects MqttUsers of the cluster by their labels; a user of another namespace counts as having the label `covey.io/namespace: <its namespace>`. Absent: none. Empty ({}): all.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "user_selector")]
+    #[schemars(schema_with = "network::label_selector")]
     pub user_selector: Option<LabelSelector>,
     /// Adds the rules to those of clients without a user name, if the cluster admits them (acl.anonymous). Default false.
     pub anonymous: bool,
-}
-
-fn user_selector(_: &mut SchemaGenerator) -> Schema {
-    // The definition would be refused without a schema, so an error cannot go unnoticed.
-    Schema::try_from(network::selector()).unwrap_or_default()
 }
 
 /// Observed state of the rules.

@@ -114,7 +114,7 @@ pub struct MqttClusterSpec {
     pub storage: Storage,
     /// When and how pods are stopped and replaced.
     pub rollout: Rollout,
-    /// Anonymous clients, and subscriptions that the rules allow only in part.
+    /// Anonymous clients, users of other namespaces, and subscriptions that the rules allow only in part.
     pub acl: Acl,
     /// Clients that may not connect, at most 100. Those that are connected are disconnected. A change does not restart pods; they take it over within about a minute.
     #[schemars(length(max = 100))]
@@ -396,6 +396,10 @@ pub struct Acl {
     pub anonymous_rules: Vec<AclRule>,
     /// Refuse: a subscription is refused unless the rules allow every topic that its filter matches. Filter: it is granted if they allow one, and the others are not delivered. Default Refuse. A change rolls the pods.
     pub on_partial_deny: OnPartialDeny,
+    /// Selects other namespaces whose MqttUsers are admitted. These write their own rules, and only the denies of this namespace's MqttAcls limit them. Absent: none. Empty ({}): all. Needs an operator that watches all namespaces. A change does not restart pods.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "crate::network::label_selector")]
+    pub namespace_selector: Option<serde_json::Map<String, serde_json::Value>>,
 }
 
 /// Alerts that the operator evaluates.

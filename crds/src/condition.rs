@@ -40,7 +40,9 @@ pub const OF_CLUSTER: [&str; 12] = [
     TLS_READY,
     PAUSED,
 ];
-/// The types that the operator writes to an `MqttUser`.
+/// Every copy of a user's Secret is up to date. Absent without `publishSecret`.
+pub const SECRET_PUBLISHED: &str = "SecretPublished";
+/// The types that the pass over its cluster writes to an `MqttUser`.
 pub const OF_USER: [&str; 1] = [READY];
 /// The types that the operator writes to an `MqttAcl`.
 pub const OF_ACL: [&str; 1] = [READY];
@@ -173,6 +175,12 @@ pub mod reason {
     pub const NO_SUBJECTS: &str = "NoSubjects";
     /// Rules have `{clientId}`, and a selected user has no client id pattern.
     pub const CLIENT_ID_PATTERN_MISSING: &str = "ClientIdPatternMissing";
+    /// The user is in another namespace than its cluster, which does not admit it.
+    pub const NOT_ADMITTED: &str = "NotAdmitted";
+    /// Every target namespace has a copy of the user's Secret.
+    pub const COPIED: &str = "Copied";
+    /// A target namespace has no copy of the user's Secret. The message says why.
+    pub const NOT_COPIED: &str = "NotCopied";
     /// The cluster of the user does not exist.
     pub const CLUSTER_NOT_FOUND: &str = "ClusterNotFound";
 }

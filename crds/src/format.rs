@@ -16,6 +16,8 @@ pub(crate) const IMAGE: &str = concat!(
 pub(crate) const DIGEST: &str = "^[a-z0-9]+:[0-9a-f]{32,}$";
 /// Name of most Kubernetes objects, such as a StorageClass: a DNS subdomain.
 pub(crate) const OBJECT: &str = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$";
+/// Name of a namespace: a DNS label. It has no dot.
+pub(crate) const NAMESPACE: &str = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$";
 /// Key of a label, without the lengths of its parts.
 pub(crate) const LABEL_KEY: &str = "^([a-z0-9]([a-z0-9.-]*[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?$";
 /// Labels that the operator sets itself, besides those that begin with `covey.io/`.

@@ -50,7 +50,7 @@ pub use status::{
 };
 pub use user::{
     Authentication, Binding, ClusterRef, Mechanism, MqttUser, MqttUserSpec, MqttUserStatus, Password, PreviousPassword,
-    SecretRef, ServiceAccountRef, X509,
+    PublishSecret, SecretRef, ServiceAccountRef, UserClusterRef, X509,
 };
 pub use value::{Cpu, Percent, Quantity, Time};
 

@@ -46,6 +46,12 @@ pub(crate) fn sources(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
+/// Returns the schema of a field that is a label selector.
+pub(crate) fn label_selector(_: &mut SchemaGenerator) -> Schema {
+    // The definition would be refused without a schema, so an error cannot go unnoticed.
+    Schema::try_from(selector()).unwrap_or_default()
+}
+
 /// Returns the schema of a label selector.
 pub(crate) fn selector() -> Value {
     json!({

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::format::OBJECT;
+use crate::format::{NAMESPACE, OBJECT};
 use crate::rule::AclRule;
 use crate::value::{TIME, Time, between};
 
@@ -48,12 +48,14 @@ use crate::value::{TIME, Time, between};
      "message": "a topic with {clientId} needs spec.clientIdPattern: without it a client could choose its own topics"},
     {"rule": "has(self.username) == has(oldSelf.username) && (!has(self.username) || self.username == oldSelf.username)",
      "message": "username cannot change: create another MqttUser"},
-    {"rule": "self.clusterRef.name == oldSelf.clusterRef.name",
+    {"rule": "self.clusterRef == oldSelf.clusterRef",
      "message": "clusterRef cannot change: create another MqttUser"},
+    {"rule": "!has(self.publishSecret) || has(self.authentication.password) && !has(self.authentication.password.secretRef)",
+     "message": "publishSecret needs a generated password: the operator copies no Secret of yours"},
 ])))]
 pub struct MqttUserSpec {
-    /// The MqttCluster of the user, in the same namespace. Cannot change.
-    pub cluster_ref: ClusterRef,
+    /// The MqttCluster of the user. Cannot change.
+    pub cluster_ref: UserClusterRef,
     /// MQTT user name. Default: the name of this object. Cannot change. If several MqttUsers of a cluster have it, the oldest one keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 256), extend("x-kubernetes-validations" = json!([
@@ -66,6 +68,9 @@ pub struct MqttUserSpec {
         {"rule": "!self.matches('[/+#]')", "message": "clientIdPattern must not contain / + or #: use * for any run of other characters"}
     ])))]
     pub client_id_pattern: Option<String>,
+    /// Copies the generated Secret into other namespaces, as `<this namespace>.<name of this object>-mqtt`. Condition SecretPublished reports the result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub publish_secret: Option<PublishSecret>,
     /// How the user authenticates.
     #[serde(default)]
     pub authentication: Authentication,
@@ -84,6 +89,28 @@ pub struct ClusterRef {
     pub name: String,
 }
 
+/// Reference to an MqttCluster, which may be in another namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct UserClusterRef {
+    /// Name of the MqttCluster.
+    #[schemars(length(min = 1, max = 63))]
+    pub name: String,
+    /// Namespace of the MqttCluster. Default: that of this object. A cluster in another one must admit this namespace with acl.namespaceSelector, and the user name must begin with `<this namespace>.`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 63), regex(pattern = NAMESPACE))]
+    pub namespace: Option<String>,
+}
+
+/// Where copies of the generated Secret are kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PublishSecret {
+    /// Namespaces, 1 to 8. Each must consent with the label `secrets-from.covey.io/<this namespace>: "true"`.
+    #[schemars(length(min = 1, max = 8), inner(length(max = 63), regex(pattern = NAMESPACE)))]
+    pub target_namespaces: Vec<String>,
+}
+
 /// How a user authenticates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -98,7 +125,7 @@ pub struct Authentication {
     /// A client certificate, on listeners with tls.clientAuth. The client sends no password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub x509: Option<X509>,
-    /// A ServiceAccount of this namespace. The client sends the user name, and as its password a token with the audience `covey://<namespace>/<cluster>`. It is disconnected when the token ends.
+    /// A ServiceAccount of this namespace. The client sends the user name, and as its password a token with the audience `covey://<namespace of the cluster>/<cluster>`. It is disconnected when the token ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_account: Option<ServiceAccountRef>,
 }
@@ -226,6 +253,17 @@ impl MqttUser {
     pub fn username(&self) -> &str {
         self.spec.username.as_deref().or(self.metadata.name.as_deref()).unwrap_or_default()
     }
+
+    /// Returns the namespace of the user's cluster.
+    pub fn cluster_namespace(&self) -> &str {
+        self.spec.cluster_ref.namespace.as_deref().or(self.metadata.namespace.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns the namespace of the user if it is a guest: its cluster is in another one.
+    pub fn guest_from(&self) -> Option<&str> {
+        let of_cluster = self.spec.cluster_ref.namespace.as_deref()?;
+        self.metadata.namespace.as_deref().filter(|own| *own != of_cluster)
+    }
 }
 
 /// Reference to a Secret with all that a client needs to connect.
@@ -274,7 +312,7 @@ pub struct MqttUserStatus {
     /// The previous password during the overlap.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_password: Option<PreviousPassword>,
-    /// Condition Ready: True when every node enforces this user.
+    /// Condition Ready: True when every node enforces this user. With publishSecret also SecretPublished: True when every copy is up to date.
     #[schemars(schema_with = "crate::status::conditions")]
     pub conditions: Vec<Condition>,
 }

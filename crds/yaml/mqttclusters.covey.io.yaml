@@ -58,7 +58,9 @@ spec:
                   anonymous: false
                   anonymousRules: []
                   onPartialDeny: Refuse
-                description: Anonymous clients, and subscriptions that the rules allow only in part.
+                description: >-
+                  Anonymous clients, users of other namespaces, and subscriptions that the rules
+                  allow only in part.
                 properties:
                   anonymous:
                     default: false
@@ -145,6 +147,47 @@ spec:
                         rule: "!has(self.maxQos) || !has(self.deny) || !self.deny.exists(a, a == 'Subscribe')"
                     maxItems: 32
                     type: array
+                  namespaceSelector:
+                    description: "Selects other namespaces whose MqttUsers are admitted. These write their own rules, and only the denies of this namespace's MqttAcls limit them. Absent: none. Empty ({}): all. Needs an operator that watches all namespaces. A change does not restart pods."
+                    properties:
+                      matchExpressions:
+                        items:
+                          properties:
+                            key:
+                              maxLength: 317
+                              minLength: 1
+                              type: string
+                            operator:
+                              enum:
+                              - In
+                              - NotIn
+                              - Exists
+                              - DoesNotExist
+                              type: string
+                            values:
+                              items:
+                                maxLength: 63
+                                type: string
+                              maxItems: 16
+                              type: array
+                          required:
+                          - key
+                          - operator
+                          type: object
+                          x-kubernetes-validations:
+                          - message: operators In and NotIn need values, Exists and DoesNotExist have none
+                            rule: >-
+                              (self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) >
+                              0)
+                        maxItems: 16
+                        type: array
+                      matchLabels:
+                        additionalProperties:
+                          maxLength: 63
+                          type: string
+                        maxProperties: 16
+                        type: object
+                    type: object
                   onPartialDeny:
                     default: Refuse
                     description: "Refuse: a subscription is refused unless the rules allow every topic that its filter matches. Filter: it is granted if they allow one, and the others are not delivered. Default Refuse. A change rolls the pods."

@@ -6,7 +6,7 @@
 //! An event can arrive late, but it is not lost silently: a watch that was interrupted is reported as an error, after
 //! which every cluster that it watches counts as changed. What is not watched is found by the full read every [`FULL_READ`].
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -28,6 +28,8 @@ struct Marks {
     all: HashMap<Option<String>, u64>,
     /// Number of the last mark, by cluster.
     clusters: HashMap<Key, u64>,
+    /// Clusters for which a pass was asked for and has not begun.
+    woken: HashSet<Key>,
 }
 
 impl Changes {
@@ -47,6 +49,17 @@ impl Changes {
         marks.all.insert(namespace.map(str::to_owned), number);
     }
 
+    /// Returns whether a pass over the cluster must be asked for: none was since the last one began. Each request would
+    /// postpone it by the debounce, so changes that follow each other closely would keep it from ever beginning.
+    pub(crate) fn wake(&self, key: Key) -> bool {
+        self.0.lock().woken.insert(key)
+    }
+
+    /// Notes that a pass over the cluster begins.
+    pub(crate) fn rearm(&self, key: &Key) {
+        self.0.lock().woken.remove(key);
+    }
+
     /// Returns the number of the last change of a cluster. While it stays the same, nothing was marked.
     pub(crate) fn of(&self, key: &Key) -> u64 {
         let marks = self.0.lock();
@@ -56,7 +69,9 @@ impl Changes {
 
     /// Forgets the clusters for which `exists` returns false.
     pub(crate) fn retain(&self, exists: impl Fn(&Key) -> bool) {
-        self.0.lock().clusters.retain(|key, _| exists(key));
+        let mut marks = self.0.lock();
+        marks.clusters.retain(|key, _| exists(key));
+        marks.woken.retain(exists);
     }
 }
 

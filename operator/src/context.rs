@@ -174,6 +174,11 @@ impl Context {
         Ok(())
     }
 
+    /// Returns whether the operator works in all namespaces. Only then it may read their labels.
+    pub(crate) fn watches_all(&self) -> bool {
+        self.namespaces.is_empty()
+    }
+
     pub(crate) fn is_openshift(&self) -> bool {
         self.is_openshift.get().copied().unwrap_or_default()
     }

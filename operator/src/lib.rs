@@ -27,6 +27,7 @@ pub mod run;
 pub mod scrape;
 pub mod user;
 mod user_changes;
+mod watches;
 
 pub use cluster::formation;
 pub use options::Options;

@@ -1,4 +1,4 @@
-//! Runs the operator until shutdown: the HTTP server, and, while this process holds the Lease, two controllers for each
+//! Runs the operator until shutdown: the HTTP server, and, while this process holds the Lease, the controllers of each
 //! watched namespace.
 //!
 //! `covey operator` calls [`run`]; tests call [`run_with`] with their own client.

@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 
 use crate::context::Key;
 
-/// An object that belongs to a user.
+/// An object that belongs to a user, by its key ([`crate::user::guest::qualified`]).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UserObject {
-    /// The `MqttUser` of this name.
+    /// An `MqttUser`.
     User(String),
-    /// The Secret of this name, which has the label of a user.
+    /// A Secret that has the label of a user.
     Secret(String),
 }
 
@@ -39,9 +39,9 @@ impl UserChanges {
         self.0.lock().insert(cluster.clone(), Changed::new())
     }
 
-    /// Notes that changes may have been missed.
-    pub(crate) fn forget_all(&self) {
-        self.0.lock().clear();
+    /// Notes that changes may have been missed in the namespace, or in any.
+    pub(crate) fn forget_all(&self, namespace: Option<&str>) {
+        self.retain(|key| namespace.is_some_and(|namespace| key.0 != namespace));
     }
 
     /// Forgets the clusters for which `exists` returns false.
@@ -64,7 +64,9 @@ mod tests {
         note("3");
         assert_eq!(changes.take(&key), Some([(UserObject::User("u".into()), "3".into())].into()));
         assert_eq!(changes.take(&key), Some(Changed::new()));
-        changes.forget_all();
+        changes.forget_all(Some("b"));
+        assert_eq!(changes.take(&key), Some(Changed::new()));
+        changes.forget_all(None);
         note("4");
         assert_eq!(changes.take(&key), None);
     }

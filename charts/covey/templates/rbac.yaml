@@ -100,6 +100,10 @@ rules:
 - apiGroups: [""]
   resources: [nodes]
   verbs: [list]
+# The labels of a namespace decide whether a cluster admits its users, and whether it takes copies of Secrets.
+- apiGroups: [""]
+  resources: [namespaces]
+  verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

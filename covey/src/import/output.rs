@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use covey_contract::access::checksum;
 use covey_contract::names;
 use covey_crds::format::{is_label_value, is_object_name};
-use covey_crds::{Authentication, ClusterRef, MqttUser, MqttUserSpec, Password, SecretRef};
+use covey_crds::{Authentication, MqttUser, MqttUserSpec, Password, SecretRef, UserClusterRef};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ObjectMeta;
 use serde::Serialize;
@@ -44,7 +44,8 @@ pub(super) fn manifests(user: &User, target: &Target, notes: &mut Notes) -> Resu
         notes.add(ACL, 0, text);
     }
     let spec = MqttUserSpec {
-        cluster_ref: ClusterRef { name: target.cluster.clone() },
+        cluster_ref: UserClusterRef { name: target.cluster.clone(), namespace: None },
+        publish_secret: None,
         username: (object != user.name).then(|| user.name.clone()),
         client_id_pattern: has_client_id.then(|| "*".to_owned()),
         authentication: Authentication { password: Some(password), ..Authentication::default() },

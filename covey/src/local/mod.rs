@@ -199,6 +199,9 @@ fn without_pids(report: &Report) -> Report {
 
 fn tell_orphans(manifests: &Manifests) {
     for user in manifests.orphans() {
-        tracing::warn!(user, "cluster of the MqttUser is not in the files, the user cannot connect");
+        tracing::warn!(
+            user,
+            "cluster of the MqttUser is not in the files or in another namespace, the user cannot connect"
+        );
     }
 }

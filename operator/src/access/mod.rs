@@ -35,7 +35,7 @@ const MAX_REVISION: u64 = 1 << 53;
 /// An `MqttUser` to be projected into the document.
 #[derive(Debug, Clone)]
 pub struct Candidate {
-    /// Name of the object.
+    /// Name of the object; `<namespace>/<name>` if it is in another namespace than the cluster.
     pub object: String,
     /// UID of the object; absent for one that no API server has stored.
     pub uid: Option<String>,
@@ -106,7 +106,7 @@ pub fn candidate(user: &MqttUser, credential: Option<Credential>, acls: Vec<Arc<
     let has_pattern = user.spec.client_id_pattern.is_some();
     let rules: Result<Vec<Rule>, String> = user.spec.acl.iter().map(|rule| rule.to_access(has_pattern)).collect();
     Candidate {
-        object: user.metadata.name.clone().unwrap_or_default(),
+        object: crate::user::guest::key(user).into_owned(),
         uid: user.metadata.uid.clone(),
         username: user.username().to_owned(),
         created: user.metadata.creation_timestamp.as_ref().map(|time| time.0),

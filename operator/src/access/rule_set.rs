@@ -15,6 +15,7 @@ use kube::ResourceExt as _;
 use kube::core::{Selector, SelectorExt as _};
 
 use super::{Candidate, Outcome};
+use crate::user::guest;
 
 /// Bytes of the rules of one `MqttAcl`, so that a user has room for those of several and for its own.
 const ACL_BYTES: usize = USER_BYTES / 4;
@@ -125,7 +126,7 @@ impl RuleSet {
     }
 
     fn selects(&self, user: &MqttUser) -> bool {
-        self.selector.as_ref().is_some_and(|selector| selector.matches(user.labels()))
+        self.selector.as_ref().is_some_and(|selector| selector.matches(&guest::labels(user)))
     }
 
     /// Returns whether a user without client id pattern gets less than others.

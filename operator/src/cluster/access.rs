@@ -32,7 +32,7 @@ use super::validate::Basics;
 use crate::access::{self, HeldRemoval, Outcome, Projection};
 use crate::conditions::find;
 use crate::context::Memory;
-use crate::user::credentials;
+use crate::user::{credentials, guest};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Secrets that are written at the same time.
@@ -77,46 +77,44 @@ pub(crate) struct WithoutSecret {
 /// this pass, and the status of its user says so. The password of a former user of the same name is not read, because
 /// its Secret is about to be deleted.
 pub(crate) async fn create_secrets(client: &Client, inputs: &mut Inputs) -> WithoutSecret {
-    let mut all = BTreeMap::new();
+    let mut all = vec![];
     let entries = listeners::binding(&inputs.cluster, inputs.authority.as_deref());
     let mut missing = vec![];
     for user in inputs.users.iter().filter(|user| credentials::is_generated(user)) {
-        let live = credentials::secret_name(user).and_then(|name| inputs.user_secrets.get(&name));
+        let live = credentials::secret_key(user).and_then(|key| inputs.user_secrets.get(&key));
         if live.is_some_and(|live| credentials::owns(user, live)) {
             continue;
         }
         let wanted = credentials::generated(user, &access::generate_password(), &entries);
         match live {
-            Some(live) => all.extend(former(ownership_of(&wanted, Some(live))).map(|holder| taken(user, holder))),
+            Some(live) => all.extend(former(ownership_of(&wanted, Some(live))).map(|holder| (user, holder))),
             None => missing.push((user, wanted)),
         }
     }
-    let mut pending: BTreeSet<String> = missing.iter().map(|(user, _)| user.name_any()).collect();
-    let created: Vec<_> = missing
-        .iter()
-        .map(|(user, wanted)| async move { (user.name_any(), create(client, user, wanted).await) })
-        .collect();
+    let mut pending: BTreeSet<String> = missing.iter().map(|(user, _)| guest::key(user).into_owned()).collect();
+    let created: Vec<_> =
+        missing.iter().map(|(user, wanted)| async move { (*user, create(client, user, wanted).await) }).collect();
     let begun = futures::stream::iter(created).take_until(tokio::time::sleep(SECRETS_TIME));
     let created: Vec<_> = begun.buffer_unordered(SECRET_WRITES).collect().await;
     for (user, created) in created {
-        pending.remove(&user);
+        pending.remove(&*guest::key(user));
         match created {
-            Some(Ok(secret)) => drop(inputs.user_secrets.insert(secret.name_any(), secret)),
-            Some(Err(taken)) => all.extend([*taken]),
+            Some(Ok(secret)) => inputs.user_secrets.extend(credentials::secret_key(user).map(|key| (key, secret))),
+            Some(Err(holder)) => all.push((user, holder)),
             None => {}
         }
     }
-    for taken in all.values() {
-        inputs.user_secrets.remove(&taken.name);
+    for key in all.iter().filter_map(|(user, _)| credentials::secret_key(user)) {
+        inputs.user_secrets.remove(&key);
     }
-    WithoutSecret { taken: all, pending }
+    WithoutSecret { taken: all.into_iter().map(|(user, holder)| taken(user, holder)).collect(), pending }
 }
 
 /// Creates the Secret of a user. Returns who has its name if another object does, and `None` after a failure.
-async fn create(client: &Client, user: &MqttUser, wanted: &Secret) -> Option<Result<Secret, Box<(String, Taken)>>> {
+async fn create(client: &Client, user: &MqttUser, wanted: &Secret) -> Option<Result<Secret, Holder>> {
     match apply::create_secret(client, wanted).await {
         Ok(Some(secret)) => Some(Ok(secret)),
-        Ok(None) => holder(client, user, wanted).await.map(|holder| Err(Box::new(taken(user, holder)))),
+        Ok(None) => holder(client, user, wanted).await.map(Err),
         Err(error) => {
             tracing::warn!(user = %user.name_any(), %error, "failed to create the secret of a user");
             None
@@ -126,7 +124,7 @@ async fn create(client: &Client, user: &MqttUser, wanted: &Secret) -> Option<Res
 
 fn taken(user: &MqttUser, holder: Holder) -> (String, Taken) {
     let name = credentials::secret_name(user).unwrap_or_default();
-    (user.name_any(), Taken { kind: "Secret", name, holder, owner: "user" })
+    (guest::key(user).into_owned(), Taken { kind: "Secret", name, holder, owner: "user" })
 }
 
 /// Returns the holder if it is a deleted user. Any other Secret with the user label may be read: the label permits it.
@@ -269,10 +267,9 @@ pub(crate) async fn push(memory: &mut Memory, nodes: &mut [Node], projection: &P
 /// of each and makes one new revision. A failure is logged and retried by the next pass.
 pub(crate) async fn complete_secrets(client: &Client, inputs: &Inputs, document: &Document) {
     let entries = listeners::binding(&inputs.cluster, inputs.authority.as_deref());
-    let api: Api<Secret> = Api::namespaced(client.clone(), &inputs.cluster.namespace().unwrap_or_default());
     let now = Timestamp::now();
     let outdated = inputs.users.iter().filter_map(|user| {
-        let secret = inputs.user_secrets.get(&credentials::secret_name(user)?)?;
+        let secret = inputs.user_secrets.get(&credentials::secret_key(user)?)?;
         let mut data = credentials::outdated(user, secret, &entries);
         let mut annotations = BTreeMap::new();
         // A rotation would end a running overlap.
@@ -284,13 +281,15 @@ pub(crate) async fn complete_secrets(client: &Client, inputs: &Inputs, document:
         }
         let metadata =
             json!({"uid": secret.uid(), "resourceVersion": secret.resource_version(), "annotations": annotations});
-        (!data.is_empty()).then(|| (secret.name_any(), Patch::Merge(json!({"metadata": metadata, "data": data}))))
+        (!data.is_empty())
+            .then(|| (secret.namespace(), secret.name_any(), Patch::Merge(json!({"metadata": metadata, "data": data}))))
     });
     let params = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
     futures::stream::iter(outdated.collect::<Vec<_>>())
         .take_until(tokio::time::sleep(SECRETS_TIME))
-        .for_each_concurrent(SECRET_WRITES, |(name, patch)| {
-            let (api, params) = (api.clone(), params.clone());
+        .for_each_concurrent(SECRET_WRITES, |(namespace, name, patch)| {
+            let api: Api<Secret> = Api::namespaced(client.clone(), &namespace.unwrap_or_default());
+            let params = params.clone();
             async move {
                 if let Err(error) = api.patch(&name, &params, &patch).await {
                     tracing::warn!(secret = %name, %error, "failed to update the secret of a user");
@@ -304,7 +303,7 @@ pub(crate) async fn complete_secrets(client: &Client, inputs: &Inputs, document:
 /// generated password. A user whose new password could not be read, or whose rules are not enforced, keeps the generated
 /// password in force and its Secret too. A failure is logged and retried by the next pass.
 pub(crate) async fn delete_replaced_secrets(client: &Client, inputs: &Inputs, access: &Access) {
-    let is_in_force = |user: &&MqttUser| access.projection.outcomes.get(&user.name_any()) == Some(&Outcome::Included);
+    let is_in_force = |user: &&MqttUser| access.projection.outcomes.get(&*guest::key(user)) == Some(&Outcome::Included);
     for user in inputs.users.iter().filter(is_in_force) {
         let Some(secret) = credentials::replaced(user, &inputs.user_secrets) else { continue };
         let api: Api<Secret> = Api::namespaced(client.clone(), &user.namespace().unwrap_or_default());

@@ -11,8 +11,8 @@ use kube::ResourceExt as _;
 
 use super::acls::Acls;
 use crate::access::{self, Candidate, RuleSet, selecting};
-use crate::user::credentials;
 use crate::user::issuer::Issuer;
+use crate::user::{credentials, guest};
 
 /// Condition reason and message for a user whose password cannot be read.
 pub(crate) type Problem = (&'static str, String);
@@ -54,7 +54,7 @@ impl Candidates {
         let mut problems = BTreeMap::new();
         let mut candidates = Vec::with_capacity(users.len());
         for user in users {
-            let name = user.name_any();
+            let name = guest::key(user).into_owned();
             let is_selected_as_before = |made: &Made| is_same_selection || made.has_rules_of(&selecting(&sets, user));
             let is_current = |made: &Made| made.is_current(user, secrets) && is_selected_as_before(made);
             let made = former.remove(&name).filter(is_current);
@@ -98,7 +98,7 @@ impl Made {
     fn new(user: &MqttUser, secrets: &BTreeMap<String, Secret>, issuer: &Issuer, acls: Vec<Arc<RuleSet>>) -> Self {
         let credential = issuer.credential(user).unwrap_or_else(|| credentials::read(user, secrets));
         let problem = credential.as_ref().err().map(|problem| (problem.reason(), problem.to_string()));
-        let secret = credentials::secret_name(user).unwrap_or_default();
+        let secret = credentials::secret_key(user).unwrap_or_default();
         let version = version(&secret, secrets);
         let candidate = Arc::new(access::candidate(user, credential.ok(), acls));
         Self { user: user.resource_version(), secret: (secret, version), candidate, problem }

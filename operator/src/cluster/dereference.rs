@@ -2,10 +2,11 @@
 //!
 //! A pass may use the inputs of the pass before it while nothing changes (`reconcile::kept`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_contract::names;
 use covey_crds::{MqttCluster, MqttUser};
+use futures::future::try_join;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret, Service};
 use kube::api::ListParams;
@@ -16,6 +17,7 @@ use super::build;
 use super::listeners;
 use super::user_objects::{self, UserObjects};
 use crate::access::Candidate;
+use crate::context::Context;
 use crate::user_changes::Changed;
 
 /// The inputs of one pass.
@@ -27,8 +29,10 @@ pub struct Inputs {
     pub users: Vec<MqttUser>,
     /// Users of this cluster that cannot be parsed, for example because a later version of the operator accepted them.
     pub unreadable_users: Vec<Candidate>,
+    /// The other namespaces whose users are admitted.
+    pub admitted: BTreeSet<String>,
     pub acls: Acls,
-    /// Secrets with the user label, by name.
+    /// Secrets with the user label, by name; those of other namespaces by `<namespace>/<name>`.
     pub user_secrets: BTreeMap<String, Secret>,
     pub access_secret: Option<Secret>,
     /// The Secrets with parts of a large access document, without data.
@@ -66,7 +70,12 @@ impl Inputs {
 
 impl From<Inputs> for UserObjects {
     fn from(inputs: Inputs) -> Self {
-        Self { users: inputs.users, unreadable: inputs.unreadable_users, secrets: inputs.user_secrets }
+        Self {
+            users: inputs.users,
+            unreadable: inputs.unreadable_users,
+            secrets: inputs.user_secrets,
+            admitted: inputs.admitted,
+        }
     }
 }
 
@@ -76,11 +85,12 @@ impl From<Inputs> for UserObjects {
 /// # Errors
 /// If any request to the API server fails.
 pub(crate) async fn dereference(
-    client: &Client,
+    context: &Context,
     namespace: &str,
     name: &str,
     known: Option<(UserObjects, Changed)>,
 ) -> Result<Option<Inputs>, kube::Error> {
+    let client = &context.client;
     let clusters: Api<MqttCluster> = Api::namespaced(client.clone(), namespace);
     let Some(cluster) = clusters.get_opt(name).await? else { return Ok(None) };
     if cluster.metadata.deletion_timestamp.is_some() {
@@ -96,7 +106,7 @@ pub(crate) async fn dereference(
     let parts = ListParams::default().labels(&parts);
     let (users, access_parts, access_secret, peer_ca, peer_tls, stateful_set, client_service, authority, pods, claims) =
         tokio::try_join!(
-            users_and_acls(client, namespace, name, known),
+            try_join(user_objects::read(context, &cluster, known), acls::read(client, namespace, name)),
             secrets.list_metadata(&parts),
             secrets.get_opt(&children.access_secret),
             secrets.get_opt(&children.peer_ca),
@@ -114,6 +124,7 @@ pub(crate) async fn dereference(
         cluster,
         users: users.users,
         unreadable_users: users.unreadable,
+        admitted: users.admitted,
         acls,
         user_secrets: users.secrets,
         access_secret,
@@ -127,15 +138,6 @@ pub(crate) async fn dereference(
         proxies,
         claims: claims.items,
     }))
-}
-
-async fn users_and_acls(
-    client: &Client,
-    namespace: &str,
-    name: &str,
-    known: Option<(UserObjects, Changed)>,
-) -> Result<(UserObjects, Acls), kube::Error> {
-    tokio::try_join!(user_objects::read(client, namespace, name, known), acls::read(client, namespace, name))
 }
 
 /// Reads the authority of the certificate that the first listener presents, and keeps nothing else of its Secret.

@@ -3,17 +3,18 @@
 //! At first all are listed. A list is either complete or an error, so a user that is absent from it has been deleted; one
 //! that cannot be parsed has not. Later only those are read again that the watches have reported ([`crate::user_changes`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use covey_contract::names;
-use covey_crds::MqttUser;
+use covey_crds::{MqttCluster, MqttUser};
 use futures::{StreamExt as _, TryStreamExt as _};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client, ResourceExt};
 
 use crate::access::Candidate;
-use crate::user::credentials;
+use crate::context::Context;
+use crate::user::{credentials, guest};
 use crate::user_changes::{Changed, UserObject};
 
 /// Number of changed objects above which all are listed again.
@@ -21,99 +22,165 @@ const MOST: usize = 200;
 /// Objects that are read at the same time.
 const READS: usize = 16;
 
-/// Users of a cluster, and the Secrets with the user label.
+/// Users of a cluster, and the Secrets with the user label. The key of an object is its name, and `<namespace>/<name>` in
+/// another namespace than that of the cluster.
 #[derive(Debug, Default)]
 pub struct UserObjects {
-    /// Sorted by name, without those that are being deleted.
+    /// Sorted by key, without those that are being deleted or not admitted.
     pub users: Vec<MqttUser>,
     /// Users that cannot be parsed, for example because a later version of the operator accepted them.
     pub unreadable: Vec<Candidate>,
-    /// By name.
+    /// By key.
     pub secrets: BTreeMap<String, Secret>,
+    /// The other namespaces that were read.
+    pub admitted: BTreeSet<String>,
 }
 
-/// Reads the users of cluster `name`. `known` is what was read before, and what has changed since.
+/// Where the objects of a cluster's users are. A parameter `from` names another namespace than that of the cluster.
+struct Source<'a> {
+    client: &'a Client,
+    namespace: String,
+    cluster: String,
+}
+
+/// Reads the users of a cluster. `known` is what was read before, and what has changed since.
 ///
 /// # Errors
 /// If a request to the API server fails.
 pub(super) async fn read(
-    client: &Client,
-    namespace: &str,
-    name: &str,
+    context: &Context,
+    cluster: &MqttCluster,
     known: Option<(UserObjects, Changed)>,
 ) -> Result<UserObjects, kube::Error> {
-    let users: Api<DynamicObject> =
-        Api::namespaced_with(client.clone(), namespace, &ApiResource::erase::<MqttUser>(&()));
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let known = known.map(|(known, changed)| (known.stale(changed), known));
-    if let Some((stale, known)) = known.filter(|(stale, _)| stale.len() <= MOST) {
-        return refresh(&users, &secrets, name, known, stale).await;
+    let namespace = cluster.namespace().unwrap_or_default();
+    let source = Source { client: &context.client, namespace, cluster: cluster.name_any() };
+    let admitted = admitted(context, cluster).await?;
+    let known =
+        known.filter(|(known, _)| known.admitted == admitted).map(|(known, changed)| (known.stale(changed), known));
+    match known.filter(|(stale, _)| stale.len() <= MOST) {
+        Some((stale, known)) => source.refresh(known, stale).await,
+        None => source.list_all(admitted).await,
     }
-    let of_cluster = ListParams::default().fields(&format!("spec.clusterRef.name={name}"));
-    let labelled = ListParams::default().labels(names::LABEL_USER);
-    let (users, secrets) = tokio::try_join!(users.list(&of_cluster), secrets.list(&labelled))?;
-    let mut all = UserObjects::default();
-    users.items.into_iter().for_each(|user| all.add(user));
-    all.users.sort_by_cached_key(ResourceExt::name_any);
-    all.secrets = secrets.items.into_iter().map(|secret| (secret.name_any(), lean(secret))).collect();
-    Ok(all)
 }
 
-/// Reads these objects again.
-async fn refresh(
-    users: &Api<DynamicObject>,
-    secrets: &Api<Secret>,
-    cluster: &str,
-    mut all: UserObjects,
-    stale: Vec<UserObject>,
-) -> Result<UserObjects, kube::Error> {
-    let (mut changed_users, mut changed_secrets) = (vec![], vec![]);
-    for object in stale {
-        match object {
-            UserObject::User(name) => changed_users.push(name),
-            UserObject::Secret(name) => changed_secrets.push(name),
-        }
+/// Returns the other namespaces whose users the cluster admits.
+async fn admitted(context: &Context, cluster: &MqttCluster) -> Result<BTreeSet<String>, kube::Error> {
+    if cluster.spec.acl.namespace_selector.is_none() || !context.watches_all() {
+        return Ok(BTreeSet::new());
     }
-    let read: Vec<_> = changed_users.iter().map(|name| users.get_opt(name)).collect();
-    let read: Vec<Option<DynamicObject>> = futures::stream::iter(read).buffered(READS).try_collect().await?;
-    for (name, user) in changed_users.iter().zip(read) {
-        all.users.retain(|user| user.metadata.name.as_ref() != Some(name));
-        all.unreadable.retain(|user| user.object != *name);
-        let is_here = |user: &DynamicObject| {
-            user.data.pointer("/spec/clusterRef/name").and_then(serde_json::Value::as_str) == Some(cluster)
-        };
-        if let Some(user) = user.filter(is_here) {
-            all.add(user);
-        }
+    // The selector is not sent: one that the API server refuses would stop all revocations.
+    let all = Api::<Namespace>::all(context.client.clone()).list_metadata(&ListParams::default()).await?;
+    let others = all.iter().filter(|namespace| namespace.metadata.name != cluster.metadata.namespace);
+    Ok(others.filter(|namespace| guest::admits(cluster, namespace.labels())).map(ResourceExt::name_any).collect())
+}
+
+impl Source<'_> {
+    fn users(&self, from: Option<&str>) -> Api<DynamicObject> {
+        Api::namespaced_with(self.client.clone(), from.unwrap_or(&self.namespace), &ApiResource::erase::<MqttUser>(&()))
     }
-    all.users.sort_by_cached_key(ResourceExt::name_any);
-    // A Secret that is older than its user was reported before anything pointed to this cluster.
-    let of_users = changed_users.iter().filter_map(|name| credentials::secret_name(all.user(name)?));
-    changed_secrets.extend(of_users.filter(|name| !all.secrets.contains_key(name)));
-    let read: Vec<_> = changed_secrets.iter().map(|name| secrets.get_opt(name)).collect();
-    let read: Vec<Option<Secret>> = futures::stream::iter(read).buffered(READS).try_collect().await?;
-    for (name, secret) in changed_secrets.into_iter().zip(read) {
-        match secret.filter(|secret| secret.labels().contains_key(names::LABEL_USER)) {
-            Some(secret) => drop(all.secrets.insert(name, lean(secret))),
-            None => drop(all.secrets.remove(&name)),
-        }
+
+    fn secrets(&self, from: Option<&str>) -> Api<Secret> {
+        Api::namespaced(self.client.clone(), from.unwrap_or(&self.namespace))
     }
-    Ok(all)
+
+    /// Returns whether a user names this cluster, and not one of the same name in another namespace.
+    fn is_named_by(&self, user: &DynamicObject) -> bool {
+        let text = |pointer| user.data.pointer(pointer).and_then(serde_json::Value::as_str);
+        let namespace = text("/spec/clusterRef/namespace").or(user.metadata.namespace.as_deref());
+        text("/spec/clusterRef/name") == Some(&self.cluster) && namespace == Some(&self.namespace)
+    }
+
+    async fn list_all(&self, admitted: BTreeSet<String>) -> Result<UserObjects, kube::Error> {
+        let places = std::iter::once(None).chain(admitted.iter().map(|from| Some(from.as_str())));
+        let lists: Vec<_> = places.map(|from| self.list(from)).collect();
+        let lists = some_at_a_time(lists).await?;
+        let mut all = UserObjects { admitted, ..UserObjects::default() };
+        for list in lists {
+            all.users.extend(list.users);
+            all.unreadable.extend(list.unreadable);
+            all.secrets.extend(list.secrets);
+        }
+        all.users.sort_by_cached_key(|user| guest::key(user).into_owned());
+        Ok(all)
+    }
+
+    /// Lists the users in one namespace, and its Secrets if there are any users.
+    async fn list(&self, from: Option<&str>) -> Result<UserObjects, kube::Error> {
+        let of_cluster = ListParams::default().fields(&format!("spec.clusterRef.name={}", self.cluster));
+        let users = self.users(from).list(&of_cluster).await?;
+        let mut all = UserObjects::default();
+        users.into_iter().filter(|user| self.is_named_by(user)).for_each(|user| all.add(from, user));
+        if !all.users.is_empty() {
+            let secrets = self.secrets(from).list(&ListParams::default().labels(names::LABEL_USER)).await?;
+            let key = |secret: &Secret| guest::qualified(from, &secret.name_any()).into_owned();
+            all.secrets = secrets.into_iter().map(|secret| (key(&secret), lean(secret))).collect();
+        }
+        Ok(all)
+    }
+
+    /// Reads these objects again.
+    async fn refresh(&self, mut all: UserObjects, stale: Vec<UserObject>) -> Result<UserObjects, kube::Error> {
+        let (mut users, mut secrets) = (vec![], vec![]);
+        for object in stale {
+            match object {
+                UserObject::User(key) => users.push(key),
+                UserObject::Secret(key) => secrets.push(key),
+            }
+        }
+        let read: Vec<_> = users.iter().map(|key| self.user(key)).collect();
+        let read = some_at_a_time(read).await?;
+        for (key, user) in users.iter().zip(read) {
+            if let Ok(position) = position(&all.users, key) {
+                all.users.remove(position);
+            }
+            all.unreadable.retain(|user| user.object != *key);
+            if let Some(user) = user {
+                all.add(guest::split(key).0, user);
+            }
+        }
+        // A Secret that is older than its user was reported before anything pointed to this cluster.
+        let of_users = users.iter().filter_map(|key| credentials::secret_key(all.user(key)?));
+        secrets.extend(of_users.filter(|key| !all.secrets.contains_key(key)));
+        let read: Vec<_> = secrets.iter().map(|key| self.secret(key)).collect();
+        let read = some_at_a_time(read).await?;
+        for (key, secret) in secrets.into_iter().zip(read) {
+            match secret {
+                Some(secret) => drop(all.secrets.insert(key, lean(secret))),
+                None => drop(all.secrets.remove(&key)),
+            }
+        }
+        Ok(all)
+    }
+
+    async fn user(&self, key: &str) -> Result<Option<DynamicObject>, kube::Error> {
+        let (from, name) = guest::split(key);
+        Ok(self.users(from).get_opt(name).await?.filter(|user| self.is_named_by(user)))
+    }
+
+    async fn secret(&self, key: &str) -> Result<Option<Secret>, kube::Error> {
+        let (from, name) = guest::split(key);
+        Ok(self.secrets(from).get_opt(name).await?.filter(|secret| secret.labels().contains_key(names::LABEL_USER)))
+    }
+}
+
+/// Returns the answers in the order of the requests.
+async fn some_at_a_time<T>(requests: Vec<impl Future<Output = Result<T, kube::Error>>>) -> Result<Vec<T>, kube::Error> {
+    futures::stream::iter(requests).buffered(READS).try_collect().await
 }
 
 /// Puts users that were written in the place of those that were read before.
 pub(crate) fn replace(users: &mut [MqttUser], written: impl Iterator<Item = MqttUser>) {
     for user in written {
-        let position = position(users, user.metadata.name.as_deref().unwrap_or_default());
+        let position = position(users, &guest::key(&user)).ok();
         if let Some(place) = position.and_then(|position| users.get_mut(position)) {
             *place = lean(user);
         }
     }
 }
 
-/// Returns the position of a user in a list that is sorted by name.
-fn position(users: &[MqttUser], name: &str) -> Option<usize> {
-    users.binary_search_by(|user| user.metadata.name.as_deref().cmp(&Some(name))).ok()
+/// Returns the position of a user in a list that is sorted by key, or else where it belongs.
+fn position(users: &[MqttUser], key: &str) -> Result<usize, usize> {
+    users.binary_search_by(|user| (*guest::key(user)).cmp(key))
 }
 
 /// Drops what no step needs, and what is half of the object.
@@ -130,25 +197,34 @@ impl UserObjects {
             UserObject::Secret(name) => self.secrets.get(name)?.metadata.resource_version.as_ref(),
         };
         let is_stale = |(object, reported): &(UserObject, String)| version(object) != Some(reported);
-        changed.into_iter().filter(is_stale).map(|(object, _)| object).collect()
+        let is_admitted = |(UserObject::User(key) | UserObject::Secret(key)): &UserObject| {
+            guest::split(key).0.is_none_or(|from| self.admitted.contains(from))
+        };
+        changed.into_iter().filter(is_stale).map(|(object, _)| object).filter(is_admitted).collect()
     }
 
-    fn user(&self, name: &str) -> Option<&MqttUser> {
-        self.users.get(position(&self.users, name)?)
+    fn user(&self, key: &str) -> Option<&MqttUser> {
+        self.users.get(position(&self.users, key).ok()?)
     }
 
-    /// Adds a user unless it is being deleted. One that cannot be parsed must not fail the pass of all others, and must not
-    /// be taken for deleted.
-    fn add(&mut self, object: DynamicObject) {
+    /// Adds a user unless it is being deleted or not admitted. One that cannot be parsed must not fail the pass of all others,
+    /// and must not be taken for deleted.
+    fn add(&mut self, from: Option<&str>, object: DynamicObject) {
         if object.metadata.deletion_timestamp.is_some() {
             return;
         }
         let name = object.name_any();
         let username = object.data.pointer("/spec/username").and_then(serde_json::Value::as_str).unwrap_or(&name);
         let username = username.to_owned();
+        let name = guest::qualified(from, &name).into_owned();
         let (uid, created) = (object.uid(), object.metadata.creation_timestamp.as_ref().map(|time| time.0));
         match object.try_parse::<MqttUser>() {
-            Ok(user) => self.users.push(lean(user)),
+            Ok(user) if guest::problem(&user).is_some() => {}
+            Ok(user) => {
+                let (Ok(position) | Err(position)) = position(&self.users, &name);
+                self.users.insert(position, lean(user));
+            }
+            Err(_) if from.is_some_and(|from| !guest::may_be_named(from, &username)) => {}
             Err(error) => {
                 tracing::warn!(user = %name, %error, "failed to parse a user: its access stays as it is");
                 let rules = Err(error.to_string());
@@ -186,8 +262,10 @@ mod tests {
             .unwrap()
         };
         let mut all = UserObjects::default();
-        all.add(user("good", "Publish"));
-        all.add(user("later", "Observe"));
+        all.add(None, user("good", "Publish"));
+        all.add(None, user("later", "Observe"));
+        // It would keep the user name from its owner.
+        all.add(Some("press"), user("good", "Observe"));
         assert!(all.user("good").is_some() && all.users.len() == 1);
         let [later] = &all.unreadable[..] else { panic!("{:?}", all.unreadable) };
         assert_eq!((later.object.as_str(), later.username.as_str()), ("later", "later-login"));

@@ -8,6 +8,7 @@ use covey_contract::access::password_hash::PasswordHash;
 use covey_contract::access::{MAX_PASSWORD_BYTES, checksum};
 use covey_contract::names;
 use covey_crds::condition::reason;
+use covey_crds::format::is_object_name;
 use covey_crds::{Mechanism, MqttUser, SecretRef, X509};
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
@@ -16,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use kube::{Resource as _, ResourceExt as _};
 
+use super::guest;
 use crate::access::{Credential, Origin};
 
 /// Key of a Secret that has the password, unless the user names another.
@@ -25,6 +27,8 @@ pub const PASSWORD_HASH: &str = "passwordHash";
 const CLIENT_ID_PATTERN: &str = "clientIdPattern";
 /// Entries that not every generated Secret has.
 const OPTIONAL: [&str; 2] = [names::TLS_CA, CLIENT_ID_PATTERN];
+/// Entries that every generated Secret has.
+const REQUIRED: [&str; 7] = ["type", "provider", "host", "port", "uri", "username", PASSWORD];
 /// Type of a Secret that servicebinding.io defines for its entry `type: mqtt`. The type of a Secret cannot change, so
 /// those that an earlier version has made are Opaque.
 const BINDING_TYPE: &str = "servicebinding.io/mqtt";
@@ -63,11 +67,19 @@ pub fn secret_name(user: &MqttUser) -> Option<String> {
     Some(reference(user).map_or_else(|| generated_name(user), |reference| reference.name.clone()))
 }
 
+/// Returns the key of that Secret among those of the cluster's users. `None` also if no Secret can have the name: one with a
+/// slash would reach into another namespace.
+pub(crate) fn secret_key(user: &MqttUser) -> Option<String> {
+    let name = secret_name(user).filter(|name| is_generated(user) || is_object_name(name))?;
+    Some(guest::qualified(user.guest_from(), &name).into_owned())
+}
+
 fn reference(user: &MqttUser) -> Option<&SecretRef> {
     user.spec.authentication.password.as_ref()?.secret_ref.as_ref()
 }
 
-fn generated_name(user: &MqttUser) -> String {
+/// Returns the name that the Secret of a generated password has.
+pub(super) fn generated_name(user: &MqttUser) -> String {
     format!("{}-mqtt", user.name_any())
 }
 
@@ -83,7 +95,9 @@ pub fn replaced<'a>(user: &MqttUser, labelled: &'a BTreeMap<String, Secret>) -> 
         return None;
     }
     let name = generated_name(user);
-    let secret = labelled.get(&name).filter(|_| secret_name(user).as_ref() != Some(&name))?;
+    let secret = labelled
+        .get(&*guest::qualified(user.guest_from(), &name))
+        .filter(|_| secret_name(user).as_ref() != Some(&name))?;
     owns(user, secret).then_some(secret)
 }
 
@@ -159,6 +173,17 @@ pub fn generated(user: &MqttUser, password: &str, entries: &Entries) -> Secret {
     }
 }
 
+/// Returns the Secret without metadata, and without the entries that others have added. `None` unless the operator has
+/// generated its password for this user.
+pub(super) fn generated_part(user: &MqttUser, secret: Secret) -> Option<Secret> {
+    if !is_ours(user, &secret, &secret.data.as_ref()?.get(PASSWORD)?.0) {
+        return None;
+    }
+    let mut data = secret.data?;
+    data.retain(|key, _| REQUIRED.iter().chain(&OPTIONAL).any(|own| own == key));
+    Some(Secret { type_: Some(BINDING_TYPE.into()), data: Some(data), ..Secret::default() })
+}
+
 /// Reads the user's password from the Secrets that have the user label, by name, or the name in its certificate.
 ///
 /// # Errors
@@ -168,7 +193,8 @@ pub fn read(user: &MqttUser, labelled: &BTreeMap<String, Secret>) -> Result<Cred
     let Some(name) = secret_name(user) else { return certificate(user) };
     let label = names::LABEL_USER;
     let object = user.name_any();
-    let secret = labelled.get(&name).filter(|secret| secret.labels().get(label) == Some(&object));
+    let secret = secret_key(user).and_then(|key| labelled.get(&key));
+    let secret = secret.filter(|secret| secret.labels().get(label) == Some(&object));
     let secret = secret.ok_or_else(|| {
         let sentence = format!("Secret {name} does not exist in this namespace, or lacks the label {label}: {object}");
         Problem::Missing(sentence)

@@ -47,7 +47,7 @@ impl Issuer {
         let credential = |Discovery { issuer, keys }: &Discovery| {
             let subject = format!("system:serviceaccount:{namespace}:{}", account.name);
             // With an audience of its own, a token for a broker is of no use at the API server or at another cluster.
-            let audience = format!("covey://{namespace}/{}", user.spec.cluster_ref.name);
+            let audience = format!("covey://{}/{}", user.cluster_namespace(), user.spec.cluster_ref.name);
             let source = format!("serviceaccount:{}", checksum(format!("{subject} {issuer} {keys}").as_bytes()));
             let account = ServiceAccount { subject, issuer: issuer.clone(), audience, keys: keys.clone() };
             Credential { source, origin: Origin::ServiceAccount(Box::new(account)), password: vec![] }

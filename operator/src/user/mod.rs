@@ -1,7 +1,9 @@
-//! `MqttUser`s: their credentials, their status, and the reconcile of users whose cluster does not exist. Every other user
+//! `MqttUser`s: their credentials, their status, and the reconcile of users that no cluster takes. Every other user
 //! is reconciled by the pass over its cluster ([`crate::cluster::reconcile`]).
 
+pub(crate) mod copies;
 pub mod credentials;
+pub(crate) mod guest;
 pub(crate) mod issuer;
 pub mod orphan;
 pub mod status;

@@ -7,9 +7,8 @@ use covey_crds::condition::{OF_USER, READY, reason};
 use covey_crds::{Binding, MqttUser, MqttUserStatus, PreviousPassword};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::ResourceExt;
 
-use super::credentials;
+use super::{credentials, guest};
 use crate::access::Outcome;
 use crate::cluster::nodes::Node;
 use crate::conditions::{Draft, find, merge, status_of};
@@ -175,10 +174,10 @@ fn is_ready(status: &MqttUserStatus) -> bool {
 pub fn unsynced(unsynced: &BTreeSet<String>, users: &[MqttUser]) -> BTreeSet<String> {
     let is_reported = |status: &&MqttUserStatus| find(&status.conditions, READY).is_some();
     let is_unsynced = |user: &&MqttUser| match user.status.as_ref().filter(is_reported) {
-        Some(status) => !is_ready(status) && (problem(status).is_some() || unsynced.contains(&user.name_any())),
+        Some(status) => !is_ready(status) && (problem(status).is_some() || unsynced.contains(&*guest::key(user))),
         None => true,
     };
-    users.iter().filter(is_unsynced).map(ResourceExt::name_any).collect()
+    users.iter().filter(is_unsynced).map(|user| guest::key(user).into_owned()).collect()
 }
 
 /// Returns whether an Event is due: a problem begins, or every node enforces an unsynced user.

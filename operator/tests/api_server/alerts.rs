@@ -105,21 +105,19 @@ async fn every_alert_about_the_operator_fires_and_clears() {
     fail_watches(client, &prometheus).await;
 }
 
-/// Runs an operator whose watches fail for some time. No other alert may depend on it: the watches of a controller share one
-/// backoff, which delays its passes also after they work again.
+/// Runs an operator whose watches fail for some time.
 async fn fail_watches(client: &Client, prometheus: &Prometheus) {
     let watches_fail = Arc::new(AtomicBool::new(true));
     let operator = Operator::start(&unwatched(client.clone(), &watches_fail));
     fires(prometheus, &["MqttWatchFailing"]).await;
     watches_fail.store(false, Ordering::Relaxed);
     clears(prometheus, &["MqttWatchFailing"]).await;
-    // A controller that has not read its objects yet does not end when it is told to.
-    operator.running.abort();
+    operator.stop().await;
 }
 
 /// Returns the shipped catalogue with three times as long a range for restarts. Operators do not start faster when the
 /// durations are divided, and four starts can take more than 30 s. The range for failed watches is longer too, because
-/// their backoff soon exceeds 5 s.
+/// they pause for up to 3 s of its 5 s.
 fn with_longer_ranges() -> Catalogue {
     let shipped = include_str!("../../src/alerts/catalogue.yaml");
     let starts = r#"process_start_time_seconds{job="mqtt-operator"}[30m]"#;

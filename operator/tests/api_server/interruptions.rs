@@ -93,7 +93,8 @@ pub(crate) fn unwatched(client: Client, fail: &Arc<AtomicBool>) -> Client {
     })
 }
 
-fn through<F>(client: Client, way: impl Fn(Client, Request<Body>) -> F + Send + 'static) -> Client
+/// Returns a client whose requests take this way.
+pub(crate) fn through<F>(client: Client, way: impl Fn(Client, Request<Body>) -> F + Send + 'static) -> Client
 where
     F: Future<Output = Result<Response<Body>, kube::Error>> + Send + 'static,
 {

@@ -1,9 +1,9 @@
 //! Tests of the operator against a real API server. They are ignored by default because they need `KUBERNETES_BIN`, a
-//! folder with `etcd`, `kube-apiserver`, `kube-controller-manager` and `helm`, one of them a Lua interpreter, and one
-//! `prometheus` in `PATH`:
+//! folder with `etcd`, `kube-apiserver`, `kube-controller-manager` and `helm`, one of them a Lua interpreter, one
+//! `prometheus` in `PATH`, and those with real brokers `COVEY_BINARY`:
 //!
 //! ```text
-//! KUBERNETES_BIN=DIR cargo test -p covey-operator --test api_server -- --include-ignored
+//! KUBERNETES_BIN=DIR COVEY_BINARY=FILE cargo test -p covey-operator --test api_server -- --include-ignored
 //! ```
 
 #![expect(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test fails by panicking")]
@@ -13,9 +13,11 @@ mod alerts;
 mod broker;
 mod certificates;
 mod configs;
+mod copies;
 mod disruptions;
 mod formation;
 mod gitops;
+mod guests;
 mod idle;
 mod interruptions;
 mod leader;
@@ -25,12 +27,14 @@ mod many_users;
 mod names;
 mod network;
 mod passes;
+mod peer_ca;
 mod peers;
 mod pods;
 mod process;
 #[path = "../../../tests/broker/tests/process/alerts/prometheus.rs"]
 mod prometheus;
 mod proxy;
+mod real;
 mod record;
 mod reports;
 mod rights;
@@ -41,6 +45,7 @@ mod services;
 mod storage;
 mod teams;
 mod volumes;
+mod watches;
 
 use std::path::Path;
 

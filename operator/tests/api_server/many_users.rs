@@ -1,10 +1,12 @@
-//! A cluster with thousands of users and 50,000 rules: how fast one changed rule is in force, and where its access document
-//! is. `COVEY_TEST_USERS=10000` makes 10,000, which takes four minutes more; docs/performance.md has the result.
+//! Clusters with many users: where their access document is, and how fast real brokers enforce one changed rule.
+//! docs/sizing.md has the command that measures that with 10,000 users.
 
 use std::time::Duration;
 
 use covey_contract::names;
+use covey_tests::client as mqtt;
 use futures::StreamExt as _;
+use futures::future::join_all;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
@@ -14,35 +16,32 @@ use tokio::time::Instant;
 
 use super::passes::{approve_removal, create_cluster, document};
 use super::process::Process;
-use super::{broker, started_alone, users};
+use super::{broker, real, started_alone, users};
 
-/// Users unless `COVEY_TEST_USERS` says otherwise.
-const USERS: usize = 2000;
-/// Rules of all users.
-const RULES: usize = 50_000;
-const CHANGES: usize = 100;
-/// Time within which 99 % of the changes must be in force on every node. A second is promised; tests are compiled with less
-/// optimisation, and on two cores they share with an API server, the operator and three nodes.
-const LIMIT: Duration = Duration::from_secs(3);
+/// Users of the large document, and the rules that each has beyond five.
+const LARGE: (usize, usize) = (2000, 20);
 
-/// Returns the number of users.
+/// Returns the number of users, the number of changes, and the time within which 99 % of them must be in force. Without
+/// `COVEY_TEST_USERS` it is a short run for a build that is not optimised; a change that waits for the next regular pass fails it.
 #[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
-fn count() -> usize {
-    std::env::var("COVEY_TEST_USERS").map_or(USERS, |count| count.parse().expect("COVEY_TEST_USERS is a number"))
+fn measurement() -> (usize, usize, Duration) {
+    match std::env::var("COVEY_TEST_USERS") {
+        Ok(count) => (count.parse().expect("COVEY_TEST_USERS is a number"), 100, Duration::from_secs(1)),
+        Err(_) => (100, 10, Duration::from_secs(3)),
+    }
 }
 
 fn name(number: usize) -> String {
     format!("line-{number:05}")
 }
 
-fn rules(number: usize, last: &str) -> Value {
+fn rules(number: usize, more: usize, last: &str) -> Value {
     let mut rules = vec![
         json!({"allow": ["Publish"], "topics": [format!("plant/{number}/telemetry/{{clientId}}/#")], "maxQos": 1}),
         json!({"allow": ["Subscribe"], "topics": [format!("plant/{number}/commands/#"), "plant/all/commands"]}),
         json!({"allow": ["Publish", "Subscribe"], "topics": [format!("plant/{number}/alarms/+")]}),
         json!({"deny": ["Subscribe"], "topics": ["plant/all/commands/secret"]}),
     ];
-    let more = (RULES / count()).saturating_sub(rules.len() + 1);
     let device =
         |device| json!({"allow": ["Publish"], "topics": [format!("plant/{number}/devices/{device}/telemetry/#")]});
     rules.extend((0..more).map(device));
@@ -50,52 +49,90 @@ fn rules(number: usize, last: &str) -> Value {
     rules.into()
 }
 
-async fn create_users(client: &Client) {
+async fn create_users(client: &Client, (count, more): (usize, usize)) {
     let api = users(client);
     let params = PostParams::default();
     let create = |number: usize| {
         let spec = json!({
-            "clusterRef": {"name": "prod"}, "clientIdPattern": format!("{}-*", name(number)), "acl": rules(number, "jobs/+")
+            "clusterRef": {"name": "prod"}, "clientIdPattern": format!("{}-*", name(number)), "acl": rules(number, more, "jobs/+")
         });
         let user = serde_json::from_value(json!({"metadata": {"name": name(number)}, "spec": spec})).unwrap();
         let (api, params) = (api.clone(), params.clone());
         async move { api.create(&params, &user).await.map(drop) }
     };
-    let created: Vec<_> = futures::stream::iter(0..count()).map(create).buffer_unordered(16).collect().await;
+    let created: Vec<_> = futures::stream::iter(0..count).map(create).buffer_unordered(16).collect().await;
     assert!(created.iter().all(Result::is_ok), "{:?}", created.iter().find(|one| one.is_err()));
 }
 
 /// Waits until a condition holds, with a longer limit than [`super::until`].
-async fn wait(what: &str, limit: Duration, holds: impl AsyncFn() -> bool) {
+async fn wait(what: &str, holds: impl AsyncFn() -> bool) {
     let started = Instant::now();
     while !holds().await {
-        assert!(started.elapsed() < limit, "{what} did not come");
+        assert!(started.elapsed() < Duration::from_mins(10), "{what} did not come");
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
     eprintln!("{what} after {:.0?}", started.elapsed());
 }
 
-async fn is_synced(client: &Client) -> bool {
-    let all = users(client).list(&ListParams::default()).await.unwrap();
-    all.iter().all(|user| user.status.as_ref().is_some_and(|status| status.synced_nodes.as_deref() == Some("3/3")))
+/// Waits until the status of the last user says that all nodes enforce it. The operator writes them in order.
+async fn await_status(client: &Client, count: usize) {
+    let synced = async || users(client).get(&name(count - 1)).await.unwrap().status?.synced_nodes;
+    wait("the status of the users", async || synced().await.as_deref() == Some("3/3")).await;
 }
 
-/// Changes a rule and returns the time until every node enforces the change.
-async fn change(client: &Client, nodes: &[broker::Node], round: usize) -> Duration {
-    let (number, topic) = (round * 197 % count(), format!("jobs/{round}"));
-    let patch = Patch::Merge(json!({"spec": {"acl": rules(number, &topic)}}));
-    let is_enforced = |node: &broker::Node| {
-        let state = node.state.lock();
-        let user = state.document.as_ref().and_then(|document| document.user(&name(number)));
-        user.is_some_and(|user| user.rules.last().is_some_and(|rule| rule.topics == [topic.clone()]))
-    };
-    let started = Instant::now();
+async fn set_rules(client: &Client, number: usize, rules: Value) {
+    let patch = Patch::Merge(json!({"spec": {"acl": rules}}));
     users(client).patch(&name(number), &PatchParams::default(), &patch).await.unwrap();
-    while !nodes.iter().all(is_enforced) {
-        assert!(started.elapsed() < Duration::from_secs(30), "change {round} did not come");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+}
+
+/// Changes a rule of a user that has a client on each broker. Returns the time from the request to the API server until each
+/// of them is granted a subscription that was refused before.
+async fn change(client: &Client, number: usize, round: usize) -> Duration {
+    let (user, topic) = (name(number), format!("granted/{round}"));
+    let password = real::password(client, &user).await;
+    let connect = async |ordinal| {
+        let options =
+            mqtt::Options { clean_start: true, ..mqtt::Options::new(&format!("{user}-{ordinal}"), &user, &password) };
+        let (mut device, _) = mqtt::Client::admitted(&real::address(ordinal), &options).await.unwrap();
+        assert!(device.subscribe(&topic).await.unwrap().is_error());
+        device
+    };
+    let devices = join_all(real::ORDINALS.map(connect)).await;
+    let started = Instant::now();
+    set_rules(client, number, rules(number, 0, &topic)).await;
+    let granted = async |mut device: mqtt::Client| {
+        while device.subscribe(&topic).await.unwrap().is_error() {
+            assert!(started.elapsed() < Duration::from_secs(30), "change {round} did not come");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    join_all(devices.into_iter().map(granted)).await;
     started.elapsed()
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN and COVEY_BINARY"]
+async fn one_changed_rule_is_soon_in_force_on_every_broker() {
+    let (server, (count, changes, limit)) = (started_alone().await, measurement());
+    let client = &server.client;
+    let mut cluster = real::start(&server).await;
+    // An operator that watches the import would make it last longer.
+    cluster.operator.signal("TERM");
+    assert!(cluster.operator.end().await);
+    create_users(client, (count, 0)).await;
+    cluster.operator = real::start_operator(&server);
+    await_status(client, count).await;
+    let mut times = Vec::new();
+    for round in 0..changes {
+        times.push(change(client, round * 197 % count, round).await);
+        // So that changes come at different moments of the passes that follow the last one.
+        tokio::time::sleep(Duration::from_millis(u64::try_from(round * 137 % 400).unwrap())).await;
+    }
+    times.sort_unstable();
+    let [median, p99, longest] = [50, 99, 100].map(|percent| times[(changes * percent).div_ceil(100) - 1]);
+    println!("{changes} changes among {count} users: median {median:.0?}, 99 % {p99:.0?}, longest {longest:.0?}");
+    println!("the operator takes {} MiB, a broker {} MiB", cluster.operator.memory(), cluster.brokers[0].memory());
+    assert!(p99 < limit, "{times:.0?}");
 }
 
 async fn parts(client: &Client) -> usize {
@@ -105,7 +142,7 @@ async fn parts(client: &Client) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs KUBERNETES_BIN"]
-async fn one_changed_rule_among_thousands_of_users_is_soon_in_force_on_every_node() {
+async fn a_large_document_is_recorded_in_parts_and_a_change_of_it_is_sent_alone() {
     let server = started_alone().await;
     let client = &server.client;
     create_cluster(client, json!({"replicas": 3})).await;
@@ -117,25 +154,15 @@ async fn one_changed_rule_among_thousands_of_users_is_soon_in_force_on_every_nod
     for ordinal in 0..3 {
         nodes.push(broker::start(client, ordinal, "").await);
     }
-    let started = Instant::now();
-    create_users(client).await;
-    println!("{} users created after {:.0?}", count(), started.elapsed());
-    let minutes = Duration::from_mins(5);
-    let enforced = async || nodes.iter().all(|node| node.state.lock().access.users as usize == count());
-    wait("the users are enforced", minutes, enforced).await;
-    wait("their status", minutes, async || is_synced(client).await).await;
+    create_users(client, LARGE).await;
+    let enforced = async || nodes.iter().all(|node| node.state.lock().access.users as usize == LARGE.0);
+    wait("the users are enforced", enforced).await;
+    await_status(client, LARGE.0).await;
 
     let before = nodes[0].state.lock().whole;
-    let mut times = Vec::new();
-    for round in 0..CHANGES {
-        times.push(change(client, &nodes, round).await);
-        // So that changes come at different moments between two passes.
-        tokio::time::sleep(Duration::from_millis(u64::try_from(round * 137 % 700).unwrap())).await;
-    }
-    times.sort_unstable();
-    let (median, p99) = (times[CHANGES / 2], times[CHANGES * 99 / 100 - 1]);
-    println!("one changed rule among {} users: median {median:?}, 99 % within {p99:?}", count());
-    assert!(p99 < LIMIT, "{times:?}");
+    set_rules(client, 7, rules(7, 0, "jobs/+")).await;
+    let rules_in_force = |node: &broker::Node| Some(node.state.lock().document.as_ref()?.user(&name(7))?.rules.len());
+    super::until("the change", async || nodes.iter().all(|node| rules_in_force(node) == Some(5))).await;
     assert_eq!(nodes[0].state.lock().whole, before, "what has changed is sent, not the whole document");
 
     let secrets = parts(client).await;
@@ -152,8 +179,8 @@ async fn one_changed_rule_among_thousands_of_users_is_soon_in_force_on_every_nod
         approve_removal(client).await;
         nodes[1].state.lock().users == ["line-00007"]
     };
-    wait("the revocation of all but one", minutes, revoked).await;
-    wait("one Secret", minutes, async || parts(client).await == 0).await;
+    wait("the revocation of all but one", revoked).await;
+    wait("one Secret", async || parts(client).await == 0).await;
     assert_eq!(document(client).await.users.len(), 1);
     operator.signal("TERM");
     assert!(operator.end().await);

@@ -36,7 +36,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-/// A running operator. Dropping it kills the process.
+/// A running operator or broker. Dropping it kills the process.
 pub(crate) struct Process(Child);
 
 impl Drop for Process {
@@ -49,15 +49,15 @@ impl Drop for Process {
 impl Process {
     /// Starts an operator with the permissions that the chart grants. The audit log and the Lease have its name.
     pub(crate) fn start(server: &Server, name: &str) -> Self {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--ignored", "--exact", "process::an_operator", "--nocapture"]);
+        Self::run(server, name, command.envs([(URL, server.url.as_str()), (NAME, name)]))
+    }
+
+    /// Starts a program, whose output goes to `<name>.log` in the folder of the server.
+    pub(crate) fn run(server: &Server, name: &str, command: &mut Command) -> Self {
         let log = File::create(server.folder().join(format!("{name}.log"))).unwrap();
-        let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--ignored", "--exact", "process::an_operator", "--nocapture"])
-            .envs([(URL, server.url.as_str()), (NAME, name)])
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        Self(child)
+        Self(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
     }
 
     /// Sends a signal, for example `STOP`.

@@ -25,8 +25,8 @@ use tonic::codegen::Service;
 
 use super::{broker, clusters, passes, started, until};
 
-const RELEASE_NAMESPACE: &str = "covey-system";
-const OPERATOR: &str = "system:serviceaccount:covey-system:covey-operator";
+pub(crate) const RELEASE_NAMESPACE: &str = "covey-system";
+pub(crate) const OPERATOR: &str = "system:serviceaccount:covey-system:covey-operator";
 const GROUPS: [&str; 3] = ["system:serviceaccounts", "system:serviceaccounts:covey-system", "system:authenticated"];
 
 /// Installs the roles and bindings as `helm template` renders them for an operator that watches these namespaces, or all if

@@ -13,6 +13,8 @@ use kube::{Client, Config};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::rights::RELEASE_NAMESPACE;
+
 const TOKEN: &str = "admin-token-of-a-test";
 
 /// How many tests run beside each other. A test waits half of its time, and more of them would compete for the cores.
@@ -107,16 +109,22 @@ impl Server {
             .collect()
     }
 
-    /// Starts the controllers that create the pods of StatefulSets, count disruption budgets and collect garbage.
-    pub(crate) fn start_controllers(&mut self, binaries: &Path) {
+    /// Writes a kubeconfig with all permissions, or with those of `account`, and returns its path.
+    pub(crate) fn kubeconfig(&self, account: Option<&str>) -> PathBuf {
         let access = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "test",
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": RELEASE_NAMESPACE}}],
             "clusters": [{"name": "test", "cluster": {"server": self.url, "insecure-skip-tls-verify": true}}],
-            "users": [{"name": "test", "user": {"token": TOKEN}}]
+            "users": [{"name": "test", "user": {"token": TOKEN, "as": account}}]
         });
-        let path = self.folder.join("kubeconfig");
+        let path = self.folder.join(account.map_or("kubeconfig", |_| "kubeconfig-of-account"));
         std::fs::write(&path, access.to_string()).unwrap();
+        path
+    }
+
+    /// Starts the controllers that create the pods of StatefulSets, count disruption budgets and collect garbage.
+    pub(crate) fn start_controllers(&mut self, binaries: &Path) {
+        let path = self.kubeconfig(None);
         let controllers = Command::new(binaries.join("kube-controller-manager"))
             .args(["--controllers", "statefulset-controller,disruption-controller,garbage-collector-controller"])
             .args(["--leader-elect=false", "--secure-port=0", "--kube-api-qps=500", "--kube-api-burst=500"])

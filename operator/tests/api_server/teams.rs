@@ -9,7 +9,7 @@ use kube::api::{Api, ListParams, PostParams};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::{rights, started_for, until};
+use super::{guests, rights, started_for, until};
 
 #[tokio::test]
 #[ignore = "needs KUBERNETES_BIN"]
@@ -19,7 +19,8 @@ async fn an_operator_for_two_namespaces_works_in_both_and_may_do_nothing_elsewhe
     let other = serde_json::from_value(json!({"metadata": {"name": "other"}})).unwrap();
     Api::<Namespace>::all(client.clone()).create(&PostParams::default(), &other).await.unwrap();
     for namespace in ["press", "paint", "other"] {
-        let cluster = serde_json::from_value(json!({"metadata": {"name": "prod"}, "spec": {"replicas": 1}})).unwrap();
+        let spec = json!({"replicas": 1, "acl": {"namespaceSelector": {}}});
+        let cluster = serde_json::from_value(json!({"metadata": {"name": "prod"}, "spec": spec})).unwrap();
         let clusters: Api<MqttCluster> = Api::namespaced(client.clone(), namespace);
         clusters.create(&PostParams::default(), &cluster).await.unwrap();
     }
@@ -41,6 +42,12 @@ async fn an_operator_for_two_namespaces_works_in_both_and_may_do_nothing_elsewhe
     }
     let clusters: Api<MqttCluster> = Api::namespaced(client.clone(), "other");
     assert_eq!(clusters.get("prod").await.unwrap().status, None);
+    // It cannot read the labels of namespaces, so nothing crosses their borders.
+    let spec =
+        json!({"clusterRef": {"name": "prod", "namespace": "paint"}, "publishSecret": {"targetNamespaces": ["paint"]}});
+    guests::create(client, "press/guest", spec).await;
+    guests::says(client, "press/guest", "NotAdmitted").await;
+    guests::says(client, "press/guest", "publishSecret needs an operator that watches all").await;
 
     let everything = ListParams::default();
     assert!(Api::<Secret>::namespaced(rights::operator(client), "press").list(&everything).await.is_ok());

@@ -75,7 +75,10 @@ fn names_anywhere(text: &str, planned: bool, facts: &Facts) -> Vec<String> {
             name.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '/' | '-')).unwrap_or(name.len());
         let name = name.get(..end).unwrap_or_default().trim_end_matches('.');
         let version = name.strip_prefix("covey.io/").is_some_and(|version| facts.product_words.contains(version));
-        if !version && !facts.code.contains(&format!("\"{name}\"")) {
+        // After a prefix with a subdomain, the name is the user's choice.
+        let subdomain = text.get(..at).and_then(|before| before.rsplit([' ', '`']).next()).unwrap_or_default();
+        let is_prefix = subdomain.ends_with('.') && facts.code.contains(&format!("\"{subdomain}covey.io/\""));
+        if !version && !is_prefix && !facts.code.contains(&format!("\"{name}\"")) {
             wrong.push(format!("{name} is no label and no annotation"));
         }
     }

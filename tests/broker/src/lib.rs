@@ -4,6 +4,7 @@
 //! loopback ports and in a temporary directory. Invariant: every process that a test starts ends with the test.
 
 pub mod client;
+pub mod crowd;
 pub mod disk;
 pub mod local;
 pub mod wait;

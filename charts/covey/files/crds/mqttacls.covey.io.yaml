@@ -145,7 +145,7 @@ spec:
                       them (acl.anonymous). Default false.
                     type: boolean
                   userSelector:
-                    description: "Selects MqttUsers of the cluster by their labels. Absent: none. Empty ({}): all."
+                    description: "Selects MqttUsers of the cluster by their labels; a user of another namespace counts as having the label `covey.io/namespace: <its namespace>`. Absent: none. Empty ({}): all."
                     properties:
                       matchExpressions:
                         items:

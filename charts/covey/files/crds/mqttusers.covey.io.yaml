@@ -201,8 +201,8 @@ spec:
                   serviceAccount:
                     description: >-
                       A ServiceAccount of this namespace. The client sends the user name, and as its
-                      password a token with the audience `covey://<namespace>/<cluster>`. It is
-                      disconnected when the token ends.
+                      password a token with the audience `covey://<namespace of the
+                      cluster>/<cluster>`. It is disconnected when the token ends.
                     properties:
                       name:
                         description: Name of the ServiceAccount.
@@ -259,15 +259,37 @@ spec:
                 - message: "clientIdPattern must not contain / + or #: use * for any run of other characters"
                   rule: "!self.matches('[/+#]')"
               clusterRef:
-                description: The MqttCluster of the user, in the same namespace. Cannot change.
+                description: The MqttCluster of the user. Cannot change.
                 properties:
                   name:
                     description: Name of the MqttCluster.
                     maxLength: 63
                     minLength: 1
                     type: string
+                  namespace:
+                    description: "Namespace of the MqttCluster. Default: that of this object. A cluster in another one must admit this namespace with acl.namespaceSelector, and the user name must begin with `<this namespace>.`."
+                    maxLength: 63
+                    pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                    type: string
                 required:
                 - name
+                type: object
+              publishSecret:
+                description: >-
+                  Copies the generated Secret into other namespaces, as `<this namespace>.<name
+                  of this object>-mqtt`. Condition SecretPublished reports the result.
+                properties:
+                  targetNamespaces:
+                    description: "Namespaces, 1 to 8. Each must consent with the label `secrets-from.covey.io/<this namespace>: \"true\"`."
+                    items:
+                      maxLength: 63
+                      pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                      type: string
+                    maxItems: 8
+                    minItems: 1
+                    type: array
+                required:
+                - targetNamespaces
                 type: object
               username:
                 description: "MQTT user name. Default: the name of this object. Cannot change. If several MqttUsers of a cluster have it, the oldest one keeps it."
@@ -290,7 +312,9 @@ spec:
                 has(self.username) == has(oldSelf.username) && (!has(self.username) ||
                 self.username == oldSelf.username)
             - message: "clusterRef cannot change: create another MqttUser"
-              rule: self.clusterRef.name == oldSelf.clusterRef.name
+              rule: self.clusterRef == oldSelf.clusterRef
+            - message: "publishSecret needs a generated password: the operator copies no Secret of yours"
+              rule: "!has(self.publishSecret) || has(self.authentication.password) && !has(self.authentication.password.secretRef)"
           status:
             description: Observed state of the user.
             properties:
@@ -309,7 +333,7 @@ spec:
                 type: object
               conditions:
                 default: []
-                description: "Condition Ready: True when every node enforces this user."
+                description: "Condition Ready: True when every node enforces this user. With publishSecret also SecretPublished: True when every copy is up to date."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -217,7 +217,7 @@ impl Pass<'_> {
         let due = are_users_due(memory);
         memory.unsynced_users = user::status::unsynced(&memory.unsynced_users, &self.inputs.users);
         let changed = self.inputs.users.iter().filter_map(|user| {
-            let name = user.name_any();
+            let name = user::guest::key(user).into_owned();
             let lacks = memory.candidates.lacks(&name);
             let wanted = user::status::build(&user::status::Observed {
                 user,

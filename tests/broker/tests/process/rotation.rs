@@ -6,14 +6,15 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use covey_codec::ReasonCode;
 use covey_tests::client::{Client, Options};
+use covey_tests::crowd::{allow_many_sockets, deliver_until};
 use covey_tests::local::{Local, free_ports};
 use covey_tests::{Result, wait};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
+use super::folder;
 use super::listeners::{Authority, presented, tunnel};
-use super::{allow_many_sockets, folder};
 
 const CLIENTS: usize = 1000;
 const LIMIT: Duration = Duration::from_secs(30);
@@ -52,17 +53,6 @@ async fn subscribers(local: &Local, authority: &Authority) -> Result<Vec<Client>
     futures::stream::iter((0..CLIENTS).zip(tunnels.iter().cycle())).map(subscribe).buffered(12).try_collect().await
 }
 
-/// Publishes a job, and fails unless it is the next new one of every subscriber.
-async fn deliver(publisher: &mut Client, subscribers: &mut [Client], job: u32) -> Result<()> {
-    let job = job.to_string();
-    ensure!(publisher.publish("jobs", &job).await? == ReasonCode::Success);
-    for subscriber in subscribers {
-        let (_, payload) = subscriber.message(LIMIT).await?.context("a job is missing")?;
-        ensure!(payload == job, "job {payload} came in place of {job}");
-    }
-    Ok(())
-}
-
 #[tokio::test]
 async fn a_password_and_a_certificate_are_replaced_under_a_thousand_clients() -> Result<()> {
     let (folder, authority) = (folder().await?, Authority::new()?);
@@ -74,14 +64,7 @@ async fn a_password_and_a_certificate_are_replaced_under_a_thousand_clients() ->
     let (mut publisher, _) = Client::admitted(&local.address(0), &Options::nobody("publisher")).await?;
     let (before, is_done) = (presented(&local.listener(0, 1), &authority).await?, Cell::new(false));
 
-    let load = async {
-        let mut jobs = 0;
-        while !is_done.get() {
-            deliver(&mut publisher, &mut subscribers, jobs).await?;
-            jobs += 1;
-        }
-        deliver(&mut publisher, &mut subscribers, jobs).await.map(|()| jobs + 1)
-    };
+    let load = deliver_until(&is_done, &mut publisher, &mut subscribers);
     let rotation = async {
         std::fs::write(&file, manifest(&authority, "second")?)?;
         let begin = Instant::now();

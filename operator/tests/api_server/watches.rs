@@ -1,0 +1,71 @@
+//! What must not delay a change of access: watches that fail, and other changes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use axum::http::Response;
+use covey_operator::{Options, run_with};
+use kube::Client;
+use kube::api::{Patch, PatchParams};
+use kube::client::Body;
+use serde_json::json;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::interruptions::through;
+use super::passes::{create_cluster, create_user, document};
+use super::{clusters, started, until, users};
+
+/// Less than the time between two regular passes, which would find the change too.
+const LIMIT: Duration = Duration::from_secs(3);
+
+/// Creates a user, and returns whether it is recorded in time.
+async fn is_prompt(client: &Client, user: &str) -> bool {
+    create_user(client, user, json!({})).await;
+    timeout(LIMIT, until(user, async || document(client).await.user(user).is_some())).await.is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn neither_failing_watches_nor_a_stream_of_changes_delay_a_new_user() {
+    let server = started().await;
+    let client = &server.client;
+    create_cluster(client, json!({"replicas": 1})).await;
+    let refusals = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&refusals);
+    let without_children = through(client.clone(), move |client, request| {
+        let uri = request.uri().to_string();
+        let fails = uri.contains("watch=true") && uri.contains("managed-by");
+        counted.fetch_add(fails.into(), Ordering::Relaxed);
+        let refusal = r#"{"kind":"Status","apiVersion":"v1","status":"Failure","reason":"Forbidden","code":403}"#;
+        let refusal = Response::builder().status(403).body(Body::from(refusal.as_bytes().to_vec())).unwrap();
+        async move { if fails { Ok(refusal) } else { client.send(request).await } }
+    });
+    let shutdown = CancellationToken::new();
+    let options = Options { http: "127.0.0.1:0".parse().unwrap(), ..Options::default() };
+    let operator = tokio::spawn(run_with(without_children, options, shutdown.clone()));
+    until("the first pass", async || clusters(client).get("prod").await.unwrap().status.is_some()).await;
+    until("failed watches", async || refusals.load(Ordering::Relaxed) > 3).await;
+    for user in ["first", "second", "third"] {
+        assert!(is_prompt(client, user).await, "{user} waits for the watches of children");
+    }
+
+    let stream = async {
+        for number in 0..u32::MAX {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {"number": number.to_string()}}}));
+            users(client).patch("first", &PatchParams::default(), &patch).await.unwrap();
+        }
+    };
+    let others = async {
+        for user in ["fourth", "fifth", "sixth"] {
+            assert!(is_prompt(client, user).await, "{user} waits for the end of the changes");
+        }
+    };
+    tokio::select! {
+        () = stream => {}
+        () = others => {}
+    }
+    shutdown.cancel();
+    operator.await.unwrap().unwrap();
+}
