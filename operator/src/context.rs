@@ -31,7 +31,7 @@ use crate::cluster::reconcile::{AppliedState, KeptInputs, RefusedSize};
 use crate::cluster::record::Recorded;
 use crate::cluster::trial::Trial;
 use crate::cluster::validate::ImageDefaults;
-use crate::cluster::{apply, certificates};
+use crate::cluster::{apply, certificates, narrow};
 use crate::fleet::Fleet;
 use crate::lease::{WritePermit, guarded};
 use crate::liveness::Liveness;
@@ -94,6 +94,10 @@ pub struct Memory {
     pub(crate) former_document: Option<(Document, String)>,
     pub(crate) recorded: Recorded,
     pub(crate) candidates: Candidates,
+    /// What a narrow pass amends.
+    pub(crate) base: Option<narrow::Base>,
+    /// [`narrow::answering`] of the last pass, if it has left no status of a user to be written.
+    pub(crate) users_reported: Option<Vec<bool>>,
     pub(crate) removals: Removals,
     /// By name of the user object: the revision since which the user is unchanged.
     pub(crate) since_revisions: BTreeMap<String, u64>,

@@ -14,7 +14,7 @@ use crate::context::Key;
 pub(crate) enum UserObject {
     /// An `MqttUser`.
     User(String),
-    /// A Secret that has the label of a user.
+    /// A Secret that has the label of a user, or a part of the access document.
     Secret(String),
 }
 

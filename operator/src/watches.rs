@@ -153,6 +153,7 @@ impl Watches {
             child(ApiResource::erase::<PodDisruptionBudget>(&())),
             child(ApiResource::erase::<NetworkPolicy>(&())),
             child(secrets.clone()),
+            follow(&secrets, labelled(names::LABEL_ACCESS_PART), Feeds::Users, Self::on_part),
             follow(&secrets, labelled(names::LABEL_USER), Feeds::Users, Self::on_password),
             follow(&secrets, Config::default().fields("type=kubernetes.io/tls"), Feeds::Inputs, Self::on_certificate),
             follow(&ApiResource::erase::<Pod>(&()), labelled(names::LABEL_CLUSTER), Feeds::Inputs, Self::on_pod),
@@ -296,6 +297,13 @@ impl Watches {
 
     fn on_child(&self, child: &Metadata) {
         self.changed(owner_of(child));
+    }
+
+    fn on_part(&self, part: &Metadata) {
+        let Some(cluster) = labelled_cluster(part) else { return };
+        let version = part.resource_version().unwrap_or_default();
+        self.context.user_changes.note(&key_of(&cluster), UserObject::Secret(part.name_any()), version);
+        self.changed(Some(cluster));
     }
 
     fn on_certificate(&self, secret: &Metadata) {

@@ -4,6 +4,7 @@
 //! verifiers. Invariants: the same users yield the same document and the same revision; a revision is never
 //! used for different contents; a password source that did not change keeps its verifier.
 
+mod amend;
 mod capacity;
 mod entry;
 pub mod record;
@@ -20,6 +21,7 @@ use covey_contract::access::{Document, Effect, FORMAT, Rule, SharedUser, User, V
 use covey_crds::MqttUser;
 use jiff::Timestamp;
 
+pub(crate) use amend::{amend, difference};
 use capacity::Entry;
 use entry::{Composed, Draft};
 pub use record::Record;

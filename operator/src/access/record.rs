@@ -111,7 +111,7 @@ impl Record {
 
     /// Returns what differs between the parts and `document`. `previous` is the document of this record.
     fn changes_to(&self, previous: &Document, document: &Document) -> Changes {
-        let latest = Changes::between(&previous.users, &document.users);
+        let latest = super::difference(previous, document);
         let names: BTreeSet<&str> = self.changes.names().chain(latest.names()).collect();
         let mut changes = Changes::default();
         for name in names {

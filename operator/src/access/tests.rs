@@ -2,7 +2,7 @@ use covey_contract::access::{Action, CertificateName, DOCUMENT_BYTES, Effect, Ve
 
 use super::*;
 
-fn rule(topic: &str) -> Rule {
+pub(super) fn rule(topic: &str) -> Rule {
     Rule {
         effect: Effect::Allow,
         actions: vec![Action::Publish],

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use covey_contract::access::{Changes, Document};
+use covey_contract::access::Document;
 use covey_contract::names::{ANNOTATION_APPROVE_ACCESS, ANNOTATION_ROTATED_AT, FIELD_MANAGER};
 use covey_contract::proto::{AccessChanges, ApplyAccessRequest};
 use covey_crds::condition::{self, reason};
@@ -25,6 +25,7 @@ use super::apply;
 use super::candidates::Problem;
 use super::dereference::Inputs;
 use super::listeners;
+use super::narrow;
 use super::nodes::{self, Node};
 use super::ownership::{Holder, Ownership, Taken, ownership_of};
 use super::record::read_record;
@@ -62,21 +63,27 @@ pub(crate) struct Access {
     pub problems: BTreeMap<String, Problem>,
     /// The removal of users that waits for approval.
     pub held: Option<HeldRemoval>,
+    /// Whether Secrets of users are left for the next pass to create.
+    pub has_pending: bool,
+    /// In a narrow pass, the keys of the users that it deals with.
+    pub only: Option<BTreeSet<String>>,
+    /// When all users were last projected.
+    pub swept: Instant,
 }
 
 /// Users whose generated password has no Secret, by name of the user object.
 #[derive(Debug, Default)]
-pub(crate) struct WithoutSecret {
+struct WithoutSecret {
     /// An object of another owner has the name of the Secret.
     taken: BTreeMap<String, Taken>,
     /// The next pass creates the Secret. Until then nothing is said about the user.
-    pub(crate) pending: BTreeSet<String>,
+    pending: BTreeSet<String>,
 }
 
 /// Creates the Secrets of users whose password the operator generates. A Secret that cannot be created is missing on
 /// this pass, and the status of its user says so. The password of a former user of the same name is not read, because
 /// its Secret is about to be deleted.
-pub(crate) async fn create_secrets(client: &Client, inputs: &mut Inputs) -> WithoutSecret {
+async fn create_secrets(client: &Client, inputs: &mut Inputs) -> WithoutSecret {
     let mut all = vec![];
     let entries = listeners::binding(&inputs.cluster, inputs.authority.as_deref());
     let mut missing = vec![];
@@ -146,16 +153,19 @@ async fn holder(client: &Client, user: &MqttUser, wanted: &Secret) -> Option<Hol
     }
 }
 
-/// Step *project* of a pass: calls [`access::project`] with the users that were read, on a blocking thread, because
-/// hashing a password takes tens of milliseconds.
+/// Steps *Secrets of users* and *project* of a pass. Unless it is [`narrow`], calls [`access::project`] with all users, on a
+/// blocking thread, because hashing a password takes tens of milliseconds.
 pub(crate) async fn project_users(
     client: &Client,
     cluster: &Basics,
-    inputs: &Inputs,
-    without: &WithoutSecret,
+    inputs: &mut Inputs,
     nodes: &[Node],
     memory: &mut Memory,
 ) -> Result<Access, Error> {
+    if let Some(access) = narrow::project(cluster, inputs, nodes, memory) {
+        return Ok(access);
+    }
+    let without = create_secrets(client, inputs).await;
     let read = read_record(client, cluster, inputs, &mut memory.recorded).await;
     read.map_err(|error| Error::Read(Box::new(error)))?;
     let recorded = &memory.recorded.record;
@@ -182,7 +192,14 @@ pub(crate) async fn project_users(
     for (user, taken) in &without.taken {
         problems.insert(user.clone(), (reason::NAME_TAKEN, taken.to_string()));
     }
-    Ok(Access { projection, problems, held })
+    Ok(Access {
+        projection,
+        problems,
+        held,
+        has_pending: !without.pending.is_empty(),
+        only: None,
+        swept: Instant::now(),
+    })
 }
 
 /// Returns whether the status says that a removal of users waits for approval.
@@ -196,11 +213,11 @@ pub(crate) fn note_revisions(memory: &mut Memory, access: &Access, acls: &[MqttA
     let revision = access.projection.document.revision;
     let outcomes = &access.projection.outcomes;
     memory.acls_since.note(acls, revision);
-    memory.since_revisions.retain(|object, _| outcomes.contains_key(object));
-    for object in outcomes.keys() {
-        let since = memory.since_revisions.entry(object.clone()).or_insert(revision);
-        if access.projection.changed.contains(object) {
-            *since = revision;
+    memory.since_revisions.extend(access.projection.changed.iter().map(|object| (object.clone(), revision)));
+    if access.only.is_none() {
+        memory.since_revisions.retain(|object, _| outcomes.contains_key(object));
+        for object in outcomes.keys() {
+            memory.since_revisions.entry(object.clone()).or_insert(revision);
         }
     }
     let present = (access.projection.document.clone(), access.projection.hash.clone());
@@ -224,7 +241,7 @@ pub(crate) async fn push(memory: &mut Memory, nodes: &mut [Node], projection: &P
         base_hash: base_hash.clone(),
         revision: document.revision,
         hash: hash.clone(),
-        changes: Changes::between(&former.users, &document.users).to_json().into(),
+        changes: access::difference(former, document).to_json().into(),
     });
     let whole = &OnceLock::new();
     let timeout = PUSH_TIMEOUT + Duration::from_secs(u64::try_from(projection.bytes).unwrap_or(0) / BYTES_PER_SECOND);
@@ -262,10 +279,18 @@ pub(crate) async fn push(memory: &mut Memory, nodes: &mut [Node], projection: &P
     }
 }
 
+/// Deletes and updates generated Secrets, after the document is recorded. A narrow pass has nothing to do.
+pub(crate) async fn tend_secrets(client: &Client, inputs: &Inputs, access: &Access) {
+    if access.only.is_none() {
+        delete_replaced_secrets(client, inputs, access).await;
+        complete_secrets(client, inputs, &access.projection.document).await;
+    }
+}
+
 /// Writes how to connect into the generated Secrets that do not say it: those of an earlier version, and all after a
 /// change of the listener or of its authority. Replaces the passwords that are due. The next pass finds another version
 /// of each and makes one new revision. A failure is logged and retried by the next pass.
-pub(crate) async fn complete_secrets(client: &Client, inputs: &Inputs, document: &Document) {
+async fn complete_secrets(client: &Client, inputs: &Inputs, document: &Document) {
     let entries = listeners::binding(&inputs.cluster, inputs.authority.as_deref());
     let now = Timestamp::now();
     let outdated = inputs.users.iter().filter_map(|user| {
@@ -302,7 +327,7 @@ pub(crate) async fn complete_secrets(client: &Client, inputs: &Inputs, document:
 /// Deletes the generated Secrets of users whose password now comes from another Secret: brokers no longer accept the
 /// generated password. A user whose new password could not be read, or whose rules are not enforced, keeps the generated
 /// password in force and its Secret too. A failure is logged and retried by the next pass.
-pub(crate) async fn delete_replaced_secrets(client: &Client, inputs: &Inputs, access: &Access) {
+async fn delete_replaced_secrets(client: &Client, inputs: &Inputs, access: &Access) {
     let is_in_force = |user: &&MqttUser| access.projection.outcomes.get(&*guest::key(user)) == Some(&Outcome::Included);
     for user in inputs.users.iter().filter(is_in_force) {
         let Some(secret) = credentials::replaced(user, &inputs.user_secrets) else { continue };

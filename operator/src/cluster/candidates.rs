@@ -67,6 +67,11 @@ impl Candidates {
         (candidates, problems)
     }
 
+    /// Returns the candidate for one user, with the `MqttAcl`s of the last call.
+    pub(crate) fn one(&self, user: &MqttUser, secrets: &BTreeMap<String, Secret>) -> Candidate {
+        Arc::unwrap_or_clone(Made::new(user, secrets, &self.issuer, selecting(&self.acls, user)).candidate)
+    }
+
     /// Returns the rules of all `MqttAcl`s of the last call, by name.
     pub(crate) fn acls(&self) -> &[Arc<RuleSet>] {
         &self.acls

@@ -18,7 +18,7 @@ use super::listeners;
 use super::user_objects::{self, UserObjects};
 use crate::access::Candidate;
 use crate::context::Context;
-use crate::user_changes::Changed;
+use crate::user_changes::{Changed, UserObject};
 
 /// The inputs of one pass.
 #[derive(Debug)]
@@ -31,6 +31,8 @@ pub struct Inputs {
     pub unreadable_users: Vec<Candidate>,
     /// The other namespaces whose users are admitted.
     pub admitted: BTreeSet<String>,
+    /// [`UserObjects::edited`] since the last pass.
+    pub edited_users: Option<BTreeSet<String>>,
     pub acls: Acls,
     /// Secrets with the user label, by name; those of other namespaces by `<namespace>/<name>`.
     pub user_secrets: BTreeMap<String, Secret>,
@@ -75,12 +77,13 @@ impl From<Inputs> for UserObjects {
             unreadable: inputs.unreadable_users,
             secrets: inputs.user_secrets,
             admitted: inputs.admitted,
+            edited: None,
         }
     }
 }
 
-/// Reads all inputs of a pass. Returns `None` if the cluster does not exist or is being deleted. `known` are the users that
-/// were read before, and what has changed since.
+/// Reads all inputs of a pass. Returns `None` if the cluster does not exist or is being deleted. `known` are the inputs of
+/// the last pass, and what has changed since.
 ///
 /// # Errors
 /// If any request to the API server fails.
@@ -88,7 +91,7 @@ pub(crate) async fn dereference(
     context: &Context,
     namespace: &str,
     name: &str,
-    known: Option<(UserObjects, Changed)>,
+    known: Option<(Inputs, Changed)>,
 ) -> Result<Option<Inputs>, kube::Error> {
     let client = &context.client;
     let clusters: Api<MqttCluster> = Api::namespaced(client.clone(), namespace);
@@ -102,12 +105,14 @@ pub(crate) async fn dereference(
     let services: Api<Service> = Api::namespaced(client.clone(), namespace);
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), namespace);
     let claims_of_cluster = ListParams::default().labels(&format!("{}={name}", names::LABEL_CLUSTER));
-    let parts = format!("{}={name},{}", names::LABEL_CLUSTER, names::LABEL_ACCESS_PART);
-    let parts = ListParams::default().labels(&parts);
+    let has_no_secret = |changed: &Changed| changed.keys().all(|object| matches!(object, UserObject::User(_)));
+    let known_parts =
+        known.as_ref().filter(|(_, changed)| has_no_secret(changed)).map(|(known, _)| known.access_parts.clone());
+    let known = known.map(|(known, changed)| (known.into(), changed));
     let (users, access_parts, access_secret, peer_ca, peer_tls, stateful_set, client_service, authority, pods, claims) =
         tokio::try_join!(
             try_join(user_objects::read(context, &cluster, known), acls::read(client, namespace, name)),
-            secrets.list_metadata(&parts),
+            access_parts(&secrets, name, known_parts),
             secrets.get_opt(&children.access_secret),
             secrets.get_opt(&children.peer_ca),
             secrets.get_opt(&children.peer_tls),
@@ -119,16 +124,16 @@ pub(crate) async fn dereference(
         )?;
     let (users, acls) = users;
     let proxies = if cluster.spec.proxy.is_some() { proxies(client, namespace, name).await? } else { vec![] };
-    let without_data = |metadata| Secret { metadata, ..Secret::default() };
     Ok(Some(Inputs {
         cluster,
         users: users.users,
         unreadable_users: users.unreadable,
         admitted: users.admitted,
+        edited_users: users.edited,
         acls,
         user_secrets: users.secrets,
         access_secret,
-        access_parts: access_parts.items.into_iter().map(|part| without_data(part.metadata)).collect(),
+        access_parts,
         peer_ca,
         peer_tls,
         stateful_set,
@@ -138,6 +143,21 @@ pub(crate) async fn dereference(
         proxies,
         claims: claims.items,
     }))
+}
+
+/// Lists the Secrets with parts of the access document unless they are `known`: for that the API server goes through the
+/// Secrets of all users.
+async fn access_parts(
+    secrets: &Api<Secret>,
+    cluster: &str,
+    known: Option<Vec<Secret>>,
+) -> Result<Vec<Secret>, kube::Error> {
+    if let Some(known) = known {
+        return Ok(known);
+    }
+    let labels = format!("{}={cluster},{}", names::LABEL_CLUSTER, names::LABEL_ACCESS_PART);
+    let parts = secrets.list_metadata(&ListParams::default().labels(&labels)).await?;
+    Ok(parts.into_iter().map(|part| Secret { metadata: part.metadata, ..Secret::default() }).collect())
 }
 
 /// Reads the authority of the certificate that the first listener presents, and keeps nothing else of its Secret.

@@ -18,6 +18,7 @@ pub mod formation;
 pub mod growth;
 pub mod listeners;
 pub(crate) mod lost_volume;
+pub(crate) mod narrow;
 
 #[cfg(test)]
 mod node_samples;

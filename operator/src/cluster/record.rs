@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use covey_contract::access::Document;
 use futures::future::{join_all, try_join_all};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::DeleteParams;
@@ -51,6 +52,11 @@ pub(crate) async fn read_record(
     let data: Data = all.map(|(key, bytes)| (key.clone(), bytes.0.clone())).collect();
     (known.versions, known.record) = (versions, Record::read(&data));
     Ok(())
+}
+
+/// Returns whether the Secrets are as they were last read or written, and hold this document.
+pub(crate) fn holds(cluster: &Basics, inputs: &Inputs, known: &Recorded, document: &Document) -> bool {
+    known.versions == versions(cluster, inputs) && known.record.document.as_ref() == Some(document)
 }
 
 /// Returns the versions of the Secrets that belong to the cluster or were left by a former one.
@@ -136,6 +142,7 @@ async fn delete_unused(client: &Client, cluster: &Basics, inputs: &mut Inputs, u
     for secret in unused {
         if let Err(error) = delete_owned(&api, &wanted, &secret, DeleteParams::default()).await {
             tracing::warn!(secret = %secret.name_any(), %error, "failed to delete a secret with former access rules");
+            inputs.access_parts.push(secret);
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_contract::names;
-use covey_crds::{MqttCluster, MqttUser};
+use covey_crds::{MqttCluster, MqttUser, MqttUserSpec};
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::api::{ApiResource, DynamicObject, ListParams};
@@ -34,6 +34,8 @@ pub struct UserObjects {
     pub secrets: BTreeMap<String, Secret>,
     /// The other namespaces that were read.
     pub admitted: BTreeSet<String>,
+    /// Keys of the users whose rules may have changed since the last read. Absent if anything else has, or if that is unknown.
+    pub edited: Option<BTreeSet<String>>,
 }
 
 /// Where the objects of a cluster's users are. A parameter `from` names another namespace than that of the cluster.
@@ -129,18 +131,19 @@ impl Source<'_> {
         }
         let read: Vec<_> = users.iter().map(|key| self.user(key)).collect();
         let read = some_at_a_time(read).await?;
+        let mut only_rules = true;
         for (key, user) in users.iter().zip(read) {
-            if let Ok(position) = position(&all.users, key) {
-                all.users.remove(position);
-            }
+            let before = position(&all.users, key).ok().map(|position| all.users.remove(position));
             all.unreadable.retain(|user| user.object != *key);
             if let Some(user) = user {
                 all.add(guest::split(key).0, user);
             }
+            only_rules &= before.zip(all.user(key)).is_some_and(|(before, now)| is_same_but_for_rules(before, now));
         }
         // A Secret that is older than its user was reported before anything pointed to this cluster.
         let of_users = users.iter().filter_map(|key| credentials::secret_key(all.user(key)?));
         secrets.extend(of_users.filter(|key| !all.secrets.contains_key(key)));
+        all.edited = (only_rules && secrets.is_empty()).then(|| users.into_iter().collect());
         let read: Vec<_> = secrets.iter().map(|key| self.secret(key)).collect();
         let read = some_at_a_time(read).await?;
         for (key, secret) in secrets.into_iter().zip(read) {
@@ -166,6 +169,20 @@ impl Source<'_> {
 /// Returns the answers in the order of the requests.
 async fn some_at_a_time<T>(requests: Vec<impl Future<Output = Result<T, kube::Error>>>) -> Result<Vec<T>, kube::Error> {
     futures::stream::iter(requests).buffered(READS).try_collect().await
+}
+
+fn is_same_but_for_rules(before: MqttUser, now: &MqttUser) -> bool {
+    before.metadata.uid == now.metadata.uid
+        && before.labels() == now.labels()
+        && MqttUserSpec { acl: now.spec.acl.clone(), ..before.spec } == now.spec
+}
+
+/// Returns the users with these keys, or all.
+pub(crate) fn select<'a>(users: &'a [MqttUser], keys: Option<&BTreeSet<String>>) -> Vec<&'a MqttUser> {
+    match keys {
+        Some(keys) => keys.iter().filter_map(|key| users.get(position(users, key).ok()?)).collect(),
+        None => users.iter().collect(),
+    }
 }
 
 /// Puts users that were written in the place of those that were read before.

@@ -133,6 +133,9 @@ async fn one_changed_rule_is_soon_in_force_on_every_broker() {
     println!("{changes} changes among {count} users: median {median:.0?}, 99 % {p99:.0?}, longest {longest:.0?}");
     println!("the operator takes {} MiB, a broker {} MiB", cluster.operator.memory(), cluster.brokers[0].memory());
     assert!(p99 < limit, "{times:.0?}");
+    let reported =
+        async || users(client).get(&name((changes - 1) * 197 % count)).await.unwrap().status?.observed_generation;
+    super::until("the status of the last change", async || reported().await > Some(1)).await;
 }
 
 async fn parts(client: &Client) -> usize {
@@ -173,7 +176,9 @@ async fn a_large_document_is_recorded_in_parts_and_a_change_of_it_is_sent_alone(
     let now = sets.get("prod").await.unwrap();
     assert_eq!(now.spec.unwrap().template, template, "no pod restarts because the document has grown");
 
-    let label = DeleteParams::default();
+    let (label, api) = (DeleteParams::default(), Api::<Secret>::namespaced(client.clone(), "default"));
+    api.delete_collection(&label, &ListParams::default().labels(names::LABEL_ACCESS_PART)).await.unwrap();
+    super::until("the deleted parts", async || parts(client).await > 4).await;
     users(client).delete_collection(&label, &ListParams::default().fields("metadata.name!=line-00007")).await.unwrap();
     let revoked = async || {
         approve_removal(client).await;

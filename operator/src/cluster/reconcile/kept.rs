@@ -59,7 +59,7 @@ pub(super) async fn inputs(
     let kept = kept.filter(|kept| is_watched && kept.read_at.elapsed() < FULL_READ);
     let known = kept.zip(context.user_changes.take(key));
     let read_at = known.as_ref().map_or_else(Instant::now, |(kept, _)| kept.read_at);
-    let known = known.map(|(kept, changed)| (kept.inputs.into(), changed));
+    let known = known.map(|(kept, changed)| (kept.inputs, changed));
     let inputs = Box::pin(dereference(context, &key.0, &key.1, known)).await;
     Ok(inputs.map_err(|error| Error::Read(Box::new(error)))?.map(|inputs| (inputs, read_at)))
 }

@@ -12,6 +12,7 @@ mod resize;
 mod roll;
 mod volumes;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use super::record::write_record;
 use super::rollout::{self, Step};
 use super::status::{Blocked, Phase};
 use super::validate::{Basics, ValidatedCluster, ValidatedProxy, basics, validate};
-use super::{access, apply, build, certificates, claims, configs, listeners, problem, scale, surplus};
+use super::{access, apply, build, certificates, claims, configs, listeners, narrow, problem, scale, surplus};
 use crate::access::Projection;
 use crate::context::{Context, Key, Memory};
 
@@ -132,6 +133,7 @@ async fn pass(context: &Arc<Context>, key: &Key, version: Option<&str>) -> Resul
     let is_unchanged = pass.applied.is_some() && pass.applied == memory.applied;
     memory.applied = pass.applied.take();
     pass.inputs.drop_fields();
+    pass.inputs.edited_users = Some(BTreeSet::new());
     memory.kept = Some(KeptInputs { inputs: pass.inputs, is_unchanged, seen, read_at });
     action
 }
@@ -216,9 +218,8 @@ impl Pass<'_> {
     async fn run(&mut self, certificates: Result<(), apply::Error>, memory: &mut Memory) -> Result<Action, Error> {
         let mut nodes = self.nodes(&self.inputs.pods, memory).await;
         self.replace_lost_volume(&mut nodes).await;
-        let without = access::create_secrets(&self.context.client, &mut self.inputs).await;
         let client = &self.context.client;
-        let access = match access::project_users(client, &self.basics, &self.inputs, &without, &nodes, memory).await {
+        let access = match access::project_users(client, &self.basics, &mut self.inputs, &nodes, memory).await {
             Ok(access) => access,
             Err(error) => {
                 // The budget protects the pods whatever happens to the access document.
@@ -235,8 +236,7 @@ impl Pass<'_> {
         self.alerts(&nodes, projection.document.revision, memory).await;
         if recorded.is_ok() {
             access::push(memory, &mut nodes, projection).await;
-            access::delete_replaced_secrets(&self.context.client, &self.inputs, &access).await;
-            access::complete_secrets(&self.context.client, &self.inputs, &projection.document).await;
+            access::tend_secrets(client, &self.inputs, &access).await;
         }
         self.resize(&nodes, memory).await;
         self.grow(memory).await;
@@ -261,7 +261,7 @@ impl Pass<'_> {
         reported?;
         let forming = matches!(phase, Phase::Forming { .. }) && self.not_applied_because().is_none();
         let changing = forming || self.scale != scale::Step::Done || self.is_between_pods(&nodes, &applied, &step);
-        if !without.pending.is_empty() {
+        if access.has_pending {
             return Ok(Action::requeue(Duration::ZERO));
         }
         // Claims are not watched.
@@ -276,7 +276,9 @@ impl Pass<'_> {
                 certificates,
             });
         }
-        Ok(Action::requeue(pause(&nodes, changing, &step, projection)))
+        let pause = pause(&nodes, changing, &step, projection);
+        memory.base = narrow::Base::new(access, &self.inputs);
+        Ok(Action::requeue(pause))
     }
 
     /// Keeps or releases the turn of the cluster among the clusters that replace pods. It is kept while the rollout is

@@ -15,6 +15,7 @@ use super::super::acls;
 use super::super::alerting::Alerting;
 use super::super::certificates;
 use super::super::listeners;
+use super::super::narrow;
 use super::super::nodes::{self, Node};
 use super::super::postponement::Postponement;
 use super::super::rollout::Step;
@@ -214,9 +215,13 @@ impl Pass<'_> {
     /// Writes the status of each user if it differs, for a second at most: access changes wait for the end of the pass. A
     /// failure is logged. The next pass writes the rest.
     async fn report_users(&mut self, nodes: &[Node], access: &access::Access, memory: &mut Memory, now: Timestamp) {
-        let due = are_users_due(memory);
-        memory.unsynced_users = user::status::unsynced(&memory.unsynced_users, &self.inputs.users);
-        let changed = self.inputs.users.iter().filter_map(|user| {
+        let answering = narrow::answering(nodes, access.projection.document.revision);
+        let only = access.only.as_ref().filter(|_| answering.is_some() && answering == memory.users_reported);
+        let due = only.is_none() && are_users_due(memory);
+        if only.is_none() {
+            memory.unsynced_users = user::status::unsynced(&memory.unsynced_users, &self.inputs.users);
+        }
+        let changed = user_objects::select(&self.inputs.users, only).into_iter().filter_map(|user| {
             let name = user::guest::key(user).into_owned();
             let lacks = memory.candidates.lacks(&name);
             let wanted = user::status::build(&user::status::Observed {
@@ -243,7 +248,7 @@ impl Pass<'_> {
         if due {
             memory.users_written = Some(Instant::now());
         }
-        let context = self.context;
+        let (context, count) = (self.context, changed.len());
         let report_one = |(user, is_news): (MqttUser, bool)| async move {
             let written = context.write_status(&user).await;
             let log = |error: &_| tracing::debug!(user = %user.name_any(), %error, "failed to write a user's status");
@@ -255,6 +260,7 @@ impl Pass<'_> {
         };
         let writes = futures::stream::iter(changed).take_until(tokio::time::sleep(USERS_TIME)).map(report_one);
         let written: Vec<Option<MqttUser>> = writes.buffer_unordered(USER_WRITES).collect().await;
+        memory.users_reported = answering.filter(|_| written.iter().flatten().count() == count);
         user_objects::replace(&mut self.inputs.users, written.into_iter().flatten());
     }
 }
