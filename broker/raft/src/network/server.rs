@@ -1,5 +1,6 @@
 //! Answers the Raft requests of other nodes. The node's gRPC service calls it after the peer was authenticated.
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,10 +17,10 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::super::driver::blocking;
 use super::super::group::Group;
 use super::super::raft::{Append, DecodeError, Raft, SnapshotMeta, Types, Vote, decode, decode_append, encode};
 use super::super::snapshot::{Frame, SnapshotFile, SnapshotStore, Writer};
-use super::super::types::StoreError;
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 
 /// Frames of a snapshot that wait to be written.
@@ -116,7 +117,8 @@ where
     let (vote, meta): (Vote, SnapshotMeta) = decode(&header).map_err(|error| malformed(&error))?;
     let (sender, receiver) = mpsc::channel::<Bytes>(SNAPSHOT_QUEUE);
     let writer = snapshots.writer().map_err(|error| Status::internal(error.to_string()))?;
-    let writing = tokio::task::spawn_blocking(move || write_frames(writer, receiver));
+    // A task of its own, which removes an incomplete file also if this call is dropped.
+    let writing = tokio::spawn(write_frames(writer, receiver));
     while let Some(chunk) = chunks.next().await {
         // A broken stream leaves a file without its end, which `finish` refuses.
         let Ok(chunk) = chunk else { break };
@@ -134,12 +136,15 @@ where
     reply(&raft.install_full_snapshot(vote, snapshot).await.map_err(|error| stopped(&error))?)
 }
 
-fn write_frames(mut writer: Writer, mut frames: mpsc::Receiver<Bytes>) -> Result<Arc<SnapshotFile>, StoreError> {
-    while let Some(raw) = frames.blocking_recv() {
-        match Frame::parse(raw) {
-            Some(frame) => writer.frame(&frame)?,
-            None => return Err(writer.damaged()),
-        }
+/// Writes frames until the channel is closed. Holds no thread while it waits for the peer.
+async fn write_frames(mut writer: Writer, mut frames: mpsc::Receiver<Bytes>) -> io::Result<Arc<SnapshotFile>> {
+    while let Some(raw) = frames.recv().await {
+        let write = move || {
+            let frame = Frame::parse(raw).ok_or_else(|| writer.damaged())?;
+            writer.frame(&frame)?;
+            Ok(writer)
+        };
+        writer = blocking(write).await?;
     }
-    writer.finish()
+    blocking(move || writer.finish()).await
 }
