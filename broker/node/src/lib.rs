@@ -35,6 +35,7 @@ mod state;
 mod tasks;
 mod transient;
 
+pub use clock::simulate_clock;
 pub use durables::{DurableTotals, Durables};
 pub use membership::{FormError, Identity, Membership, Obsolete, ResizeError, recover};
 pub use node::Node;

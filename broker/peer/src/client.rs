@@ -3,7 +3,6 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use covey_contract::names;
 use futures::future::{BoxFuture, select_ok};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -73,18 +73,40 @@ pub(super) struct Place {
     pub(super) called_from: Option<IpAddr>,
 }
 
+/// Resolves to the byte stream of a new connection.
+type Opening<S> = BoxFuture<'static, Result<S, ConnectError>>;
+
+/// Opens a byte stream to a place and calls [`connect`] with it.
+pub(super) type Dial = dyn Fn(Place, Option<Duration>) -> BoxFuture<'static, Result<(Channel, CancellationToken), ConnectError>>
+    + Send
+    + Sync;
+
+/// Dials over TCP and TLS.
+pub(super) fn over_tls(tls: Tls) -> Box<Dial> {
+    over(move |place| {
+        let tls = tls.clone();
+        Box::pin(async move { open(&tls, &place).await })
+    })
+}
+
+/// Dials over the byte streams of `open`.
+pub(super) fn over<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+    open: impl Fn(Place) -> Opening<S> + Send + Sync + 'static,
+) -> Box<Dial> {
+    Box::new(move |place, watch| Box::pin(connect(open(place), watch)))
+}
+
 /// Returns a channel over exactly one connection, and a token that is cancelled when that connection ends. With `watch` it ends
 /// when the peer has not replied to a ping for that long.
 ///
 /// tonic reconnects channels by itself. The [`Connector`] prevents that, since requests would run before a `Hello`.
-pub(super) async fn connect(
-    tls: &Tls,
-    place: Place,
+async fn connect<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+    opening: Opening<S>,
     watch: Option<Duration>,
 ) -> Result<(Channel, CancellationToken), ConnectError> {
     let interval = watch.map_or(KEEP_ALIVE, |timeout| timeout / WATCH_PINGS);
     let over = CancellationToken::new();
-    let connector = Connector { tls: tls.clone(), place, over: over.clone(), used: Arc::default() };
+    let connector = Connector { opening: Some(opening), over: over.clone() };
     let endpoint = Endpoint::from_static("http://peer")
         .http2_keep_alive_interval(interval)
         .keep_alive_timeout(watch.unwrap_or(KEEP_ALIVE_TIMEOUT))
@@ -97,36 +119,31 @@ pub(super) async fn connect(
 }
 
 /// Connects once; every further call fails.
-struct Connector {
-    tls: Tls,
-    place: Place,
+struct Connector<S> {
+    /// `None` once the connector was called.
+    opening: Option<Opening<S>>,
     /// Cancelled when the connection has ended or a second one is asked for.
     over: CancellationToken,
-    /// Whether the connector was called.
-    used: Arc<AtomicBool>,
 }
 
-type Connection = TokioIo<Stream<TlsStream<TcpStream>, DropGuard>>;
-
-impl Service<Uri> for Connector {
-    type Response = Connection;
+impl<S: 'static> Service<Uri> for Connector<S> {
+    type Response = TokioIo<Stream<S, DropGuard>>;
     type Error = ConnectError;
-    type Future = BoxFuture<'static, Result<Connection, ConnectError>>;
+    type Future = Opening<Self::Response>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let again = self.used.swap(true, Ordering::Relaxed);
-        let (tls, place, over) = (self.tls.clone(), self.place.clone(), self.over.clone());
+        let (opening, over) = (self.opening.take(), self.over.clone());
         Box::pin(async move {
-            if again {
+            let Some(opening) = opening else {
                 // The connection accepts no more requests, although its streams may keep it open.
                 over.cancel();
                 return Err(ConnectError::Over);
-            }
-            let io = open(&tls, &place).await?;
+            };
+            let io = opening.await?;
             Ok(TokioIo::new(Stream { io, held: over.drop_guard() }))
         })
     }

@@ -25,5 +25,5 @@ mod tls;
 pub use self::client::ConnectError;
 pub use self::identity::Role;
 pub use self::pool::{Error, Greet, Pool};
-pub use self::server::{Caller, serve};
+pub use self::server::{Caller, serve, serve_streams};
 pub use self::tls::{Tls, TlsError};

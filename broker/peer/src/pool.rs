@@ -17,6 +17,7 @@ use covey_raft::{ChannelError, Channels, Purpose};
 use covey_types::{NodeId, Ordinal};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tracing::{debug, info};
 
-use super::client::{self, ConnectError, Place};
+use super::client::{self, ConnectError, Dial, Place};
 use super::tls::Tls;
 
 /// Pause after the first failed attempt, and the least time between two connections.
@@ -69,8 +70,8 @@ pub struct Pool {
 }
 
 struct Inner {
-    /// Certificates of this node.
-    tls: Tls,
+    /// Makes a connection.
+    dial: Box<Dial>,
     /// Host names and ports of the peers.
     peers: Peers,
     /// Time after which a peer is gone that does not reply.
@@ -125,8 +126,22 @@ impl Pool {
         watch_timeout: Duration,
         greet: impl Fn(Ordinal, Channel) -> BoxFuture<'static, Result<HelloReply, Status>> + Send + Sync + 'static,
     ) -> Self {
-        let inner = Inner { tls, peers, watch_timeout, greet: Box::new(greet), slots: Mutex::default() };
-        Self { inner: Arc::new(inner) }
+        Self::with_dial(client::over_tls(tls), peers, watch_timeout, Box::new(greet))
+    }
+
+    /// Creates a pool whose connections are the byte streams that `open` returns for the port of a peer. For simulations:
+    /// the pool checks no certificate.
+    pub fn over_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+        open: impl Fn(u16) -> BoxFuture<'static, Result<S, ConnectError>> + Send + Sync + 'static,
+        peers: Peers,
+        watch_timeout: Duration,
+        greet: Box<Greet>,
+    ) -> Self {
+        Self::with_dial(client::over(move |place| open(place.port)), peers, watch_timeout, greet)
+    }
+
+    fn with_dial(dial: Box<Dial>, peers: Peers, watch_timeout: Duration, greet: Box<Greet>) -> Self {
+        Self { inner: Arc::new(Inner { dial, peers, watch_timeout, greet, slots: Mutex::default() }) }
     }
 
     /// Returns a channel to the broker with the given ordinal, and connects first if there is none. If `node` is set,
@@ -260,7 +275,7 @@ impl Inner {
         let host = self.peers.host_of(ordinal.get()).into();
         let port = self.peers.port_of(self.peers.port, ordinal.get());
         let watch = (purpose == Purpose::Watch).then_some(self.watch_timeout);
-        let (channel, over) = client::connect(&self.tls, Place { host, port, called_from }, watch).await?;
+        let (channel, over) = (self.dial)(Place { host, port, called_from }, watch).await?;
         let reply =
             timeout(HELLO_TIMEOUT, (self.greet)(ordinal, channel.clone())).await.map_err(|_| Error::HelloTimedOut)?;
         let reply = reply.map_err(|status| Error::Hello(Box::new(status)))?;

@@ -9,8 +9,10 @@ use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use covey_contract::proto::HelloRequest;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -99,12 +101,30 @@ pub fn serve(
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
     Box::pin(async move {
+        let (sender, incoming) = mpsc::channel(HANDSHAKES);
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(accept(listener, tls, role, sender)));
+        serve_streams(incoming, role, routes, shutdown).await
+    })
+}
+
+/// The part of [`serve`] behind the handshake: serves byte streams, each with the address of its client. The caller has made
+/// sure that those clients have `role`.
+///
+/// # Errors
+/// Fails if the server fails.
+pub fn serve_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+    incoming: mpsc::Receiver<(S, SocketAddr)>,
+    role: Role,
+    routes: Routes,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+    Box::pin(async move {
         let routes = match role {
             Role::Broker => Routes::from(routes.into_axum_router().layer(middleware::from_fn(require_hello))),
             Role::Operator => routes,
         };
-        let (sender, incoming) = mpsc::channel(HANDSHAKES);
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(accept(listener, tls, role, sender)));
+        let incoming = ReceiverStream::new(incoming)
+            .map(|(io, address)| io::Result::Ok(Stream { io, held: Caller::new(address) }));
         let serving = Server::builder()
             // Peers are trusted. A busy node cancels many calls at once, and the connection must survive that.
             .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS))
@@ -113,7 +133,7 @@ pub fn serve(
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .add_routes(routes)
-            .serve_with_incoming_shutdown(ReceiverStream::new(incoming), shutdown.clone().cancelled_owned());
+            .serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned());
         tokio::select! {
             result = serving => result,
             () = async { shutdown.cancelled().await; tokio::time::sleep(GRACE).await } => Ok(()),
@@ -133,10 +153,8 @@ async fn require_hello(request: Request, next: Next) -> Response {
     }
 }
 
-type Incoming = Stream<TlsStream<TcpStream>, Caller>;
-
 /// Accepts connections and sends them to the server after their handshake.
-async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sender<Result<Incoming, io::Error>>) {
+async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sender<(TlsStream<TcpStream>, SocketAddr)>) {
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES));
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
@@ -155,7 +173,7 @@ async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sende
             match timeout(HANDSHAKE_TIMEOUT, handshake(socket, &tls, role)).await {
                 Ok(Ok(io)) => {
                     // Fails only if the server has stopped.
-                    sender.send(Ok(Stream { io, held: Caller::new(address) })).await.ok();
+                    sender.send((io, address)).await.ok();
                 }
                 Ok(Err(error)) => warn!(%address, %error, ?role, "connection refused"),
                 Err(_) => debug!(%address, "tls handshake timed out"),

@@ -222,7 +222,7 @@ async fn nothing_runs_before_hello() {
     let tls = Authority::new().broker(UID);
     let server = start_broker(&tls).await;
     let place = client::Place { host: "127.0.0.1".into(), port: server.address.port(), called_from: None };
-    let (channel, _) = client::connect(&tls, place, None).await.unwrap();
+    let (channel, _) = client::over_tls(tls)(place, None).await.unwrap();
     assert_eq!(call(channel).await.unwrap_err().code(), Code::FailedPrecondition);
 }
 

@@ -50,6 +50,7 @@ pub use disk::{Disk, DiskFile, OsDisk};
 pub use group::{Group, Misuse, Summary};
 pub use ledger::{Pin, Position, Stats};
 pub use recover::{Cut, Damage, OpenError, Recovered};
+pub use writer::Writer;
 
 use group::GroupState;
 use ledger::Ledger;
@@ -251,7 +252,7 @@ struct Shared {
 struct Handle {
     /// State of the log.
     shared: Arc<Shared>,
-    /// The writer thread; `None` after `close`.
+    /// The writer thread; `None` after `close`, and if the caller runs the writer.
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -281,6 +282,20 @@ impl Log {
     /// # Errors
     /// Returns [`OpenError`] for a damaged, incomplete or newer log; the directory is then unchanged.
     pub fn open(dir: &Path, options: Options) -> Result<(Self, Recovered), OpenError> {
+        let (log, recovered, writer) = Self::open_without_thread(dir, options)?;
+        let thread = std::thread::Builder::new()
+            .name("log-writer".to_owned())
+            .spawn(move || writer.run())
+            .map_err(|source| OpenError::io("start the writer of", dir, source))?;
+        *log.handle.thread.lock() = Some(thread);
+        Ok((log, recovered))
+    }
+
+    /// Opens a log that writes only in calls of [`Writer::step`], so that a simulation decides when records become durable.
+    ///
+    /// # Errors
+    /// Those of [`Log::open`].
+    pub fn open_without_thread(dir: &Path, options: Options) -> Result<(Self, Recovered, Writer), OpenError> {
         let read = recover::read(dir, &options)?;
         let opened = recover::prepare(dir, &options, read)?;
         let recovered = Recovered {
@@ -299,13 +314,9 @@ impl Log {
             work: Condvar::new(),
             ledger: Mutex::new(opened.ledger),
         });
-        let writer = writer::Writer::new(Arc::clone(&shared), dir.to_owned(), options, opened.current, marks);
-        let thread = std::thread::Builder::new()
-            .name("log-writer".to_owned())
-            .spawn(move || writer.run())
-            .map_err(|source| OpenError::io("start the writer of", dir, source))?;
-        let handle = Arc::new(Handle { shared, thread: Mutex::new(Some(thread)) });
-        Ok((Self { handle }, recovered))
+        let writer = Writer::new(Arc::clone(&shared), dir.to_owned(), options, opened.current, marks);
+        let handle = Arc::new(Handle { shared, thread: Mutex::new(None) });
+        Ok((Self { handle }, recovered, writer))
     }
 
     /// Queues records as one unit: after a crash either all or none of them are there. They are readable at once.

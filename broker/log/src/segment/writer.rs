@@ -85,8 +85,8 @@ enum Work {
     Stop,
 }
 
-/// State of the writer thread.
-pub(super) struct Writer {
+/// Writes what was submitted to a log.
+pub struct Writer {
     /// Queue and segments.
     shared: Arc<Shared>,
     /// Directory of the log.
@@ -99,6 +99,12 @@ pub(super) struct Writer {
     marks: BTreeMap<u16, Mark>,
     /// Buffer of the frame.
     frame: FrameBuffer,
+}
+
+impl std::fmt::Debug for Writer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Writer").field("dir", &self.dir).finish_non_exhaustive()
+    }
 }
 
 impl Writer {
@@ -116,26 +122,37 @@ impl Writer {
     pub(super) fn run(mut self) {
         // After a panic in a callback the groups must not wait for an fsync that will never happen.
         let guard = PanicGuard { shared: Arc::clone(&self.shared), options: self.options.clone() };
-        loop {
-            let result = match self.next_work() {
-                Work::Write(batch) => match self.write(&batch) {
-                    Ok(()) => {
-                        for submission in batch {
-                            submission.finish(Ok(()));
-                        }
-                        Ok(())
-                    }
-                    Err(error) => Err((error, batch)),
-                },
-                Work::Unlink(seq) => self.unlink(seq).map_err(|error| (error, Vec::new())),
-                Work::Stop => break,
-            };
-            if let Err((error, batch)) = result {
-                fail(&self.shared, &self.options, &error, batch);
-                break;
-            }
-        }
+        while self.work() {}
         drop(guard);
+    }
+
+    /// Writes one frame or unlinks one segment, if there is such work and the log has not failed.
+    pub fn step(&mut self) {
+        let is_removable = self.shared.ledger.lock().removable().is_some();
+        let has_work = {
+            let state = self.shared.state.lock();
+            state.failed.is_none() && (is_removable || state.closing || !state.queue.is_empty())
+        };
+        if has_work {
+            self.work();
+        }
+    }
+
+    /// Waits for work and does it. Returns `false` if the log is closed or has failed.
+    fn work(&mut self) -> bool {
+        let (result, batch) = match self.next_work() {
+            Work::Write(batch) => (self.write(&batch), batch),
+            Work::Unlink(seq) => (self.unlink(seq), Vec::new()),
+            Work::Stop => return false,
+        };
+        if let Err(error) = result {
+            fail(&self.shared, &self.options, &error, batch);
+            return false;
+        }
+        for submission in batch {
+            submission.finish(Ok(()));
+        }
+        true
     }
 
     /// Waits for work. Submissions take precedence over unlinking, which is done one segment at a time.
