@@ -74,7 +74,8 @@ impl Authority {
         Ok(Arc::new(client.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(key.as_bytes())?)?))
     }
 
-    fn revoking(&self, serials: &[u64]) -> Result<String> {
+    /// Returns a revocation list that ends in the year `until`.
+    fn revoking(&self, serials: &[u64], until: i32) -> Result<String> {
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
             revocation_time: date_time_ymd(2026, 1, 1),
@@ -83,7 +84,7 @@ impl Authority {
         };
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(2026, 1, 1),
-            next_update: date_time_ymd(2999, 1, 1),
+            next_update: date_time_ymd(until, 1, 2),
             crl_number: SerialNumber::from(1),
             issuing_distribution_point: None,
             revoked_certs: serials.iter().map(revoked).collect(),
@@ -92,8 +93,8 @@ impl Authority {
         Ok(list.signed_by(&self.issuer)?.pem()?)
     }
 
-    /// Writes a cluster that trusts this authority and has revoked these certificates.
-    fn write(&self, file: &Path, (certificate, key): &(String, String), revoked: &[u64]) -> Result<()> {
+    /// Writes a cluster that trusts this authority and has this revocation list.
+    fn write(&self, file: &Path, (certificate, key): &(String, String), list: &str) -> Result<()> {
         let indented = |pem: &str| pem.replace('\n', "\n    ");
         let text = format!(
             "apiVersion: covey.io/v1alpha1\nkind: MqttCluster\nmetadata: {{name: prod}}\nspec:\n  replicas: 1\n  \
@@ -102,7 +103,7 @@ impl Authority {
              apiVersion: v1\nkind: Secret\nmetadata: {{name: clients}}\nstringData:\n  ca.crt: |\n    {}\n  \
              ca.crl: |\n    {}\n{}",
             indented(&self.pem),
-            indented(&self.revoking(revoked)?),
+            indented(list),
             tls_secret(certificate, key)
         );
         Ok(std::fs::write(file, text)?)
@@ -113,7 +114,7 @@ impl Authority {
 async fn a_certificate_stands_for_a_password_until_it_is_revoked() -> Result<()> {
     let (folder, authority, other) = (folder().await?, Authority::new()?, Authority::new()?);
     let (file, server) = (folder.path().join("cluster.yaml"), authority.issue("localhost", 3)?);
-    authority.write(&file, &server, &[REVOKED])?;
+    authority.write(&file, &server, &authority.revoking(&[REVOKED], 2999)?)?;
     let local = Local::start(&file, &folder.path().join("data"), free_ports(2)?).await?;
     let through = |client| tunnel(local.listener(0, 1), true, false, client);
     let named = |username: &str| Options { username: Some(username.to_owned()), ..Options::nobody("c2") };
@@ -142,8 +143,36 @@ async fn a_certificate_stands_for_a_password_until_it_is_revoked() -> Result<()>
     {
         assert!(Client::open(&through(refused).await?, &Options::nobody("c2")).await.is_err());
     }
-    authority.write(&file, &server, &[REVOKED, GOOD])?;
+    authority.write(&file, &server, &authority.revoking(&[REVOKED, GOOD], 2999)?)?;
     let is_refused = async || Client::open(&line, &Options::nobody("c2")).await.is_err().then_some(());
     wait::until("the revoked certificate is refused", Duration::from_secs(15), is_refused).await?;
+    local.stop().await
+}
+
+#[tokio::test]
+async fn a_damaged_outdated_or_forged_revocation_list_admits_no_revoked_certificate() -> Result<()> {
+    let (folder, authority) = (folder().await?, Authority::new()?);
+    let (file, server) = (folder.path().join("cluster.yaml"), authority.issue("localhost", 3)?);
+    authority.write(&file, &server, &authority.revoking(&[REVOKED], 2999)?)?;
+    let local = Local::start(&file, &folder.path().join("data"), free_ports(2)?).await?;
+    let enters = async |serial| {
+        let address =
+            tunnel(local.listener(0, 1), true, false, authority.client(&authority, "line-7.example", serial)?).await?;
+        Result::Ok(Client::open(&address, &Options::nobody("c1")).await.is_ok())
+    };
+    let reloads = || {
+        let log = std::fs::read_to_string(local.config(0).with_file_name("log")).unwrap_or_default();
+        log.matches("certificate loaded").count() + log.matches("failed to load the certificate").count()
+    };
+    for (what, list, good_enters) in [
+        ("damaged", "<html>".to_owned(), true),
+        ("outdated", authority.revoking(&[], 2026)?, false),
+        ("forged", Authority::new()?.revoking(&[], 2999)?, false),
+    ] {
+        let before = reloads();
+        authority.write(&file, &server, &list)?;
+        wait::until("the list is read", Duration::from_secs(15), async || (reloads() > before).then_some(())).await?;
+        assert_eq!((enters(REVOKED).await?, enters(GOOD).await?), (false, good_enters), "{what}");
+    }
     local.stop().await
 }

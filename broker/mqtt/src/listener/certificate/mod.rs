@@ -38,6 +38,8 @@ enum Problem {
     Pem { file: &'static str, source: pem::Error },
     #[error("{0} has no certificate")]
     Empty(&'static str),
+    #[error("{} has no revocation list in PEM format", names::CLIENT_CRL)]
+    NoList,
     #[error("failed to parse the certificate: {0}")]
     Parse(String),
     #[error("failed to use certificate and key: {0}")]
@@ -286,6 +288,9 @@ impl Files {
         let revoked: Vec<CertificateRevocationListDer<'static>> = parse(&self.revoked, names::CLIENT_CRL)?;
         if !revoked.is_empty() {
             builder = builder.with_crls(revoked).only_check_end_entity_revocation().enforce_revocation_expiration();
+        } else if !self.revoked.trim_ascii().is_empty() {
+            // A list in DER format, for example. To ignore it would admit the certificates that it revokes.
+            return Err(Problem::NoList);
         }
         if client_auth == ClientAuth::Optional {
             builder = builder.allow_unauthenticated();
