@@ -6,14 +6,15 @@
 //! Invariant: values are bound as parameters. Nothing that a client sends becomes text of a query.
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_contract::config::{Driver, Parameter, Sql, SqlQuery};
 use covey_contract::names;
-use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use sqlx_core::column::Column as _;
 use sqlx_core::connection::ConnectOptions as _;
@@ -49,12 +50,14 @@ pub enum Error {
     Refused(#[source] sqlx_core::Error),
     #[error("a query returned more than 256 rows or 256 KiB")]
     TooLarge,
+    #[error("the answer of the database is malformed")]
+    Malformed,
 }
 
 impl Error {
     /// Returns whether queries for other clients would fail as well.
     pub fn is_outage(&self) -> bool {
-        matches!(self, Self::Timeout | Self::Connection(_))
+        matches!(self, Self::Timeout | Self::Connection(_) | Self::Malformed)
     }
 }
 
@@ -188,6 +191,8 @@ impl Database {
                     Connections::Postgres(pool) => postgres_rows(pool, query, values).await,
                 }
             };
+            // The drivers panic on packets that are too short, which must not end the broker.
+            let asked = AssertUnwindSafe(asked).catch_unwind().map(|rows| rows.unwrap_or(Err(Error::Malformed)));
             timeout(ANSWER, asked).await.unwrap_or(Err(Error::Timeout))
         })
     }
