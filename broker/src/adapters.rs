@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_codec::{MqttStr, Packet, QoS, ReasonCode};
-use covey_contract::access::CertificateName;
+use covey_contract::access::{CertificateName, Quotas};
 use covey_contract::proto::{AccessStatus, ApplyAccessRequest, ListenerCertificate};
 use covey_core::access::{Action, Decision};
 use covey_log::space::Space;
-use covey_mqtt::connection::{self, AuthRequest, AuthStep, Closed, Denied, Rejected};
+use covey_mqtt::connection::{self, AuthRequest, AuthStep, Closed, Denial, Denied, Rejected};
 use covey_node as node;
 use covey_peer::Tls;
 use futures::future::BoxFuture;
@@ -67,6 +67,21 @@ impl connection::Guard for AccessGuard {
     fn revision(&self) -> watch::Receiver<u64> {
         self.0.revision()
     }
+
+    fn record(&self, denial: Denial<'_>) {
+        self.0.denials().record(denial);
+    }
+}
+
+/// Returns a judge of wills that counts those which it refuses.
+pub(crate) fn will_judge(access: Access, metrics: Arc<Metrics>) -> node::WillJudge {
+    Arc::new(move |author, will| {
+        let is_allowed = access.allows_will(author, will);
+        if !is_allowed {
+            metrics.messages.dropped.get(will.qos).get(DropReason::NotAllowed).inc();
+        }
+        is_allowed
+    })
 }
 
 impl connection::Principal for Principal {
@@ -76,6 +91,14 @@ impl connection::Principal for Principal {
 
     fn ends(&self) -> Option<Instant> {
         Self::ends(self)
+    }
+
+    fn is_in_document(&self) -> bool {
+        Self::is_in_document(self)
+    }
+
+    fn quotas(&self) -> Option<Quotas> {
+        self.entry().quotas
     }
 
     fn may_publish(&self, client_id: &str, topic: &str, qos: QoS, retain: bool) -> Result<(), Denied> {

@@ -10,6 +10,7 @@ mod adapters;
 pub mod admin;
 mod client_port;
 pub mod http;
+mod inspect;
 pub mod metrics;
 pub mod readiness;
 pub mod recovery;

@@ -1,23 +1,23 @@
 //! `covey can-i`: says whether a user may publish or subscribe to a topic, and which rule decides. It reads the manifests that
-//! `covey local` takes, or those in Kubernetes, and decides as brokers do.
+//! `covey local` takes, or those in Kubernetes, and decides as brokers do. About users in a database it asks the brokers.
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::net::IpAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use clap::ValueEnum;
-use covey_broker::access::{self, Decision, Question};
-use covey_contract::access::{Action, Effect, Rule, SharedUser, User};
+use covey_broker::access;
+use covey_contract::access::SharedUser;
+use covey_contract::proto::{Attempt, ReviewReply, ReviewRequest};
 use covey_crds::condition::READY;
 use covey_crds::{MqttCluster, MqttUser};
 use covey_operator::access::{Candidate, RuleSet, by_age, candidate, selecting};
 use covey_operator::cluster::validate::basics;
-use covey_operator::declared;
 use kube::ResourceExt as _;
 
-use crate::manifest::{self, Key, Manifests};
+use crate::target::{self, Target};
 
 /// Arguments of `covey can-i`.
 #[derive(Debug, clap::Args)]
@@ -37,15 +37,11 @@ pub(crate) struct Arguments {
     /// The publish has the RETAIN flag.
     #[arg(long)]
     retain: bool,
-    /// File with manifests; can be given several times. Without it the manifests are read from Kubernetes.
-    #[arg(long = "file", short, value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Namespace; without it, the default one of the kubeconfig.
-    #[arg(long, short)]
-    namespace: Option<String>,
-    /// Name of the MqttCluster. Needed if there are several.
+    /// IP address of the client, for rows of a database that name addresses.
     #[arg(long)]
-    cluster: Option<String>,
+    address: Option<IpAddr>,
+    #[command(flatten)]
+    target: target::Arguments,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -56,63 +52,42 @@ enum Asked {
 
 /// Prints the answer. The exit code is 0 for yes and 1 for no.
 pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
-    let manifests = if arguments.files.is_empty() {
-        let stored = declared::read(arguments.namespace.clone()).await;
-        Manifests::stored(stored.context("failed to read the manifests from Kubernetes")?)
-    } else {
-        manifest::read(&arguments.files, &manifest::texts(&arguments.files)?)?
-    };
-    let (is_allowed, text) = answer(&manifests, &arguments)?;
-    std::io::stdout().write_all(text.as_bytes())?;
-    Ok(if is_allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let reply = answer(&arguments.target.open().await?, &arguments.request()).await?;
+    std::io::stdout().write_all(reply.explanation.as_bytes())?;
+    Ok(if reply.allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns whether the action is allowed, and why.
-fn answer(manifests: &Manifests, arguments: &Arguments) -> anyhow::Result<(bool, String)> {
-    let (key, cluster) = chosen(manifests, arguments)?;
-    let users = manifests.users_of(key);
-    let acls = manifests.rule_sets_of(key);
-    let Some(Found { user, who, note }) = find(cluster, &users, &acls, &arguments.user)? else {
-        return Ok((false, unknown(cluster, &users, &arguments.user)));
-    };
-    let client_id = arguments.client_id.as_deref();
-    if let Some(pattern) = &user.client_id_pattern {
-        let client_id = client_id.with_context(|| {
-            format!("{who} may only use client ids like {pattern}; name the client's with --client-id")
-        })?;
-        if !access::may_take(&user, client_id) {
-            return Ok((false, format!("no: {who} may only connect with client ids like {pattern}\n{note}")));
+impl Arguments {
+    fn request(&self) -> ReviewRequest {
+        let (is_subscription, topic) = (self.action == Asked::Subscribe, self.topic.clone());
+        ReviewRequest {
+            username: self.user.clone(),
+            client_id: self.client_id.clone().unwrap_or_default(),
+            address: self.address.map(|address| address.to_string()).unwrap_or_default(),
+            attempt: Some(Attempt { is_subscription, topic, qos: self.qos.into(), retain: self.retain }),
+            proposed_rules: None,
         }
     }
-    let question = Question {
-        client_id: client_id.unwrap_or_default(),
-        action: match arguments.action {
-            Asked::Publish => Action::Publish,
-            Asked::Subscribe => Action::Subscribe,
-        },
-        topic: &arguments.topic,
-        qos: arguments.qos,
-        retain: arguments.retain,
-    };
-    let decision = access::decide(&user, &question).map_err(anyhow::Error::msg)?;
-    Ok((decision.is_allowed(), format!("{}{note}", explain(decision, &who, &user, question.action))))
 }
 
-/// Returns the cluster that is asked about.
-fn chosen<'a>(manifests: &'a Manifests, arguments: &Arguments) -> anyhow::Result<(&'a Key, &'a MqttCluster)> {
-    let is_meant = |((namespace, name), _): &(&Key, &MqttCluster)| {
-        arguments.namespace.as_ref().is_none_or(|asked| asked == namespace)
-            && arguments.cluster.as_ref().is_none_or(|asked| asked == name)
-    };
-    let found: Vec<_> = manifests.clusters.iter().filter(is_meant).collect();
-    match found[..] {
-        [cluster] => Ok(cluster),
-        [] => bail!("there is no such MqttCluster; --namespace and --cluster name another one"),
-        _ => {
-            let names: Vec<&str> = found.iter().map(|((_, name), _)| name.as_str()).collect();
-            bail!("there are several clusters; name one of them with --cluster: {}", names.join(", "))
+/// Returns whether the request is allowed, and why.
+pub(crate) async fn answer(target: &Target, request: &ReviewRequest) -> anyhow::Result<ReviewReply> {
+    let Target { cluster, users, acls, .. } = target;
+    let Some(Found { user, who, note }) = find(cluster, users, acls, &request.username)? else {
+        if cluster.spec.authentication.sql.is_none() || request.username.is_empty() {
+            return Ok(access::refusal(&unknown(cluster, users, &request.username)));
         }
+        let brokers = target.brokers().await.context("failed to ask the brokers about a user in the database")?;
+        return Ok(brokers.review(request).await?);
+    };
+    if let Some(pattern) = &user.client_id_pattern
+        && request.client_id.is_empty()
+    {
+        bail!("{who} may only use client ids like {pattern}; name the client's with --client-id");
     }
+    let mut reply = access::answer(&user, &who, request).map_err(anyhow::Error::msg)?;
+    reply.explanation.push_str(&note);
+    Ok(reply)
 }
 
 /// A user of the cluster.
@@ -142,8 +117,9 @@ fn find(
         let user = declared(&Candidate::anonymous(rules, acls), &who)?;
         return Ok(Some(Found { user, who, note }));
     }
-    let candidates: Vec<Candidate> = users.iter().map(|user| candidate(user, None, selecting(acls, user))).collect();
-    let Some(found) = by_age(&candidates).into_iter().find(|candidate| candidate.username == username) else {
+    let named = users.iter().filter(|user| user.username() == username);
+    let candidates: Vec<Candidate> = named.map(|user| candidate(user, None, selecting(acls, user))).collect();
+    let Some(found) = by_age(&candidates).into_iter().next() else {
         return Ok(None);
     };
     let who = format!("MqttUser {}", found.object);
@@ -163,61 +139,20 @@ fn not_in_force(user: &MqttUser) -> String {
 
 fn unknown(cluster: &MqttCluster, users: &[MqttUser], username: &str) -> String {
     if username.is_empty() {
-        return format!("no: cluster {} admits no clients without user name\n", cluster.name_any());
+        return format!("cluster {} admits no clients without user name", cluster.name_any());
     }
     let mut names: Vec<&str> = users.iter().map(MqttUser::username).collect();
     names.sort_unstable();
     names.truncate(20);
-    format!("no: cluster {} has no user {username}; it has: {}\n", cluster.name_any(), names.join(", "))
-}
-
-/// Returns the answer in words, with the rules that matter.
-fn explain(decision: Decision, who: &str, user: &User, action: Action) -> String {
-    let rule = decision.rule().and_then(|position| Some((position, user.rules.get(position)?)));
-    let name = |position: usize| match user.shared_rule(position) {
-        Some((acl, number)) => format!("rule {number} of MqttAcl {acl}"),
-        None => format!("rule {} of {who}", position + 1),
-    };
-    match (decision, rule) {
-        (Decision::Allowed(_), Some((position, rule))) => {
-            format!("yes: {} allows it: {}\n", name(position), describe(rule))
-        }
-        (Decision::Denied(_), Some((position, rule))) => {
-            let whole =
-                if action == Action::Subscribe { ". A filter is refused if it can match a denied topic" } else { "" };
-            format!("no: {} denies it: {}{whole}\n", name(position), describe(rule))
-        }
-        _ => {
-            let one = if action == Action::Subscribe { "no single rule of" } else { "no rule of" };
-            let line = |(position, rule): (usize, &Rule)| match user.shared_rule(position) {
-                Some(_) => format!("  {}: {}\n", name(position), describe(rule)),
-                None => format!("  {}. {}\n", position + 1, describe(rule)),
-            };
-            let list: Vec<String> = user.rules.iter().enumerate().map(line).collect();
-            format!("no: {one} {who} allows it, and what is not allowed is denied. Its rules:\n{}", list.concat())
-        }
-    }
-}
-
-/// Returns a rule in words, such as `allow Publish to jobs/# up to QoS 1`.
-fn describe(rule: &Rule) -> String {
-    let effect = match rule.effect {
-        Effect::Allow => "allow",
-        Effect::Deny => "deny",
-    };
-    let actions: Vec<String> = rule.actions.iter().map(|action| format!("{action:?}")).collect();
-    let qos = rule.max_qos.map(|qos| format!(" up to QoS {qos}")).unwrap_or_default();
-    let retain = match rule.retain {
-        Some(true) => " with RETAIN",
-        Some(false) => " without RETAIN",
-        None => "",
-    };
-    format!("{effect} {} to {}{qos}{retain}", actions.join(" and "), rule.topics.join(", "))
+    format!("cluster {} has no user {username}; it has: {}", cluster.name_any(), names.join(", "))
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use covey_broker::access::{Decision, Question};
+    use covey_contract::access::{Action, Effect, Rule, User};
+    use futures::FutureExt as _;
 
     use super::*;
 
@@ -266,9 +201,11 @@ spec:
 "#;
 
     fn asked(arguments: &[&str]) -> anyhow::Result<(bool, String)> {
-        let manifests = manifest::read(&[PathBuf::from("test.yaml")], &[MANIFESTS.to_owned()])?;
+        let manifests = crate::manifest::read(&["test.yaml".into()], &[MANIFESTS.to_owned()])?;
         let cli = Cli::try_parse_from(["can-i"].iter().chain(arguments))?;
-        answer(&manifests, &cli.arguments)
+        let target = cli.arguments.target.select(&manifests)?;
+        let reply = answer(&target, &cli.arguments.request()).now_or_never().unwrap()?;
+        Ok((reply.allowed, reply.explanation))
     }
 
     /// Returns the answer to a client of user `worker`.

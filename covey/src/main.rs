@@ -4,12 +4,15 @@ mod bench;
 mod broker;
 mod can_i;
 mod check_operator;
+mod denials;
 mod import;
 mod local;
 mod logging;
 mod manifest;
 mod operator;
 mod recover;
+mod replay;
+mod target;
 
 use std::process::ExitCode;
 
@@ -47,6 +50,8 @@ enum Command {
     CanI(can_i::Arguments),
     /// Say whether an operator is ready and its custom resources can be read. `helm test` runs it.
     CheckOperator(check_operator::Arguments),
+    /// Print what the brokers of a cluster have refused lately, and why.
+    Denials(denials::Arguments),
     /// Print the users of another broker as manifests, with the passwords that they have. Exits with 1 if something
     /// needs attention.
     Import(import::Arguments),
@@ -56,6 +61,9 @@ enum Command {
     Operator(Box<operator::Arguments>),
     /// Continue a cluster of three brokers with the only disk that is left. Says first what would be lost.
     Recover(recover::Arguments),
+    /// Read a log of Mosquitto or a list of the clients of EMQX from standard input, and say which clients would not work
+    /// here. Exits with 1 if there are any.
+    Replay(target::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -85,10 +93,12 @@ async fn run(command: Command, logging: Logging) -> anyhow::Result<ExitCode> {
         Command::Broker(arguments) => broker::run(arguments, logging, shutdown).await?,
         Command::CanI(arguments) => return can_i::run(arguments).await,
         Command::CheckOperator(arguments) => check_operator::run(arguments).await?,
+        Command::Denials(arguments) => denials::run(arguments).await?,
         Command::Import(arguments) => return import::run(&arguments),
         Command::Local(arguments) => local::run(arguments, shutdown).await?,
         Command::Operator(arguments) => operator::run(*arguments, shutdown).await?,
         Command::Recover(arguments) => recover::run(arguments).await?,
+        Command::Replay(arguments) => return replay::run(arguments).await,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -18,7 +18,7 @@ use crate::network::NetworkPolicy;
 use crate::placement::Placement;
 use crate::pod::{Image, Resources};
 use crate::proxy::Proxy;
-use crate::rates::Rates;
+use crate::rates::{Flapping, Rates};
 use crate::rollout::Rollout;
 use crate::rule::AclRule;
 use crate::service::Service;
@@ -196,6 +196,9 @@ pub struct Mqtt {
     pub max_keep_alive: Option<Time>,
     /// How fast clients may connect and publish. Default: as fast as they can.
     pub rates: Rates,
+    /// Bans clients that connect again and again; {} takes the defaults. Absent: no such bans.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flapping: Option<Flapping>,
     /// Topic prefix for responses that MQTT 5 clients get in CONNACK if they ask for Response Information, such as replies/{clientId}. {username} and {clientId} stand for one level. It allows nothing: users need a rule for it. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 256))]
@@ -213,6 +216,7 @@ impl Default for Mqtt {
             max_retained_bytes: Quantity::new("256Mi"),
             max_keep_alive: None,
             rates: Rates::default(),
+            flapping: None,
             response_information: None,
         }
     }

@@ -6,7 +6,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::CustomResourceExt as _;
 use serde_json::{Value, json};
 
-use crate::{MqttAcl, MqttCluster, MqttUser};
+use crate::{MqttAccessReview, MqttAcl, MqttCluster, MqttUser};
 
 /// Why the definitions could not be generated.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +53,7 @@ pub fn all() -> Result<Vec<CustomResourceDefinition>, Error> {
         finish(&MqttCluster::crd(), &CLUSTER_RULES)?,
         finish(&MqttUser::crd(), &USER_RULES)?,
         finish(&MqttAcl::crd(), &ACL_RULES)?,
+        finish(&MqttAccessReview::crd(), &[])?,
     ])
 }
 
@@ -78,7 +79,7 @@ fn finish(
     let rules: Vec<Value> = rules.iter().map(|(rule, message)| json!({"rule": rule, "message": message})).collect();
     if let Some(schema) = value.pointer_mut("/spec/versions/0/schema/openAPIV3Schema") {
         tidy(schema);
-        if let Some(schema) = schema.as_object_mut() {
+        if let Some(schema) = schema.as_object_mut().filter(|_| !rules.is_empty()) {
             schema.insert("x-kubernetes-validations".into(), Value::Array(rules));
         }
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::format::{NAMESPACE, OBJECT};
+use crate::rates::Quotas;
 use crate::rule::AclRule;
 use crate::value::{TIME, Time, between};
 
@@ -78,6 +79,9 @@ pub struct MqttUserSpec {
     #[serde(default)]
     #[schemars(length(max = 32))]
     pub acl: Vec<AclRule>,
+    /// Limits for all clients of the user together, which each broker counts for itself. A change takes effect without a restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<Quotas>,
 }
 
 /// Reference to an MqttCluster.

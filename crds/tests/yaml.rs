@@ -42,6 +42,7 @@ fn every_default_is_in_the_schema() {
                 }
                 assert_eq!(spec.pointer("/properties/sessions/properties/expiryMax/default").unwrap(), "168h");
             }
+            "MqttAccessReview" => assert_eq!(spec.pointer("/properties/qos/default").unwrap(), 0),
             "MqttAcl" => {
                 assert_eq!(spec.pointer("/properties/subjects/properties/anonymous/default").unwrap(), false);
             }

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use covey_contract::names;
 use covey_contract::proto::admin_client::AdminClient;
+use covey_contract::proto::inspect_client::InspectClient;
 use covey_contract::proto::{
-    AccessStatus, ApplyAccessRequest, InitializeRequest, LeaveRequest, Member, ResizeRequest, StatusReply,
-    StatusRequest, TransferLeadersRequest,
+    AccessStatus, ApplyAccessRequest, Denial, DenialsRequest, InitializeRequest, LeaveRequest, Member, ResizeRequest,
+    ReviewReply, ReviewRequest, StatusReply, StatusRequest, TransferLeadersRequest,
 };
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -65,6 +66,7 @@ pub struct Credentials {
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: AdminClient<Channel>,
+    inspect: InspectClient<Channel>,
     permit: WritePermit,
     /// Set if the last TLS handshake presented the certificate of a broker of another cluster with the same authority.
     is_foreign: Arc<AtomicBool>,
@@ -94,8 +96,9 @@ impl Client {
             .connect_timeout(CONNECT_TIMEOUT.min(timeout))
             .timeout(timeout.max(LONGEST))
             .tls_config_with_verifier(tls, Arc::new(verifier))?;
-        let inner = AdminClient::new(endpoint.connect_lazy()).max_decoding_message_size(16 << 20);
-        Ok(Self { inner, permit, is_foreign })
+        let channel = endpoint.connect_lazy();
+        let inner = AdminClient::new(channel.clone()).max_decoding_message_size(16 << 20);
+        Ok(Self { inner, inspect: InspectClient::new(channel), permit, is_foreign })
     }
 
     /// Returns whether the broker was not asked because it runs for another cluster under the same authority: a former one of
@@ -164,6 +167,22 @@ impl Client {
         let request = LeaveRequest { node_id: node_id.to_owned() };
         let request = self.command(request, timeout)?;
         within(timeout, self.inner.leave(request)).await.map(drop)
+    }
+
+    /// Asks what a client may do.
+    ///
+    /// # Errors
+    /// If the broker does not answer within 10 s, cannot look up the user, or finds the question malformed.
+    pub async fn review(mut self, request: ReviewRequest) -> Result<ReviewReply, Error> {
+        within(LONGEST, self.inspect.review(request)).await
+    }
+
+    /// Returns the latest denials of the node.
+    ///
+    /// # Errors
+    /// If the broker does not answer within 10 s.
+    pub async fn denials(mut self) -> Result<Vec<Denial>, Error> {
+        Ok(within(LONGEST, self.inspect.denials(DenialsRequest {})).await?.denials)
     }
 
     /// Returns a request that changes something. It ends before the permit does.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use covey_crds::MqttAcl;
 use futures::FutureExt as _;
 use futures::StreamExt as _;
-use futures::future::{BoxFuture, join_all, join3};
+use futures::future::{BoxFuture, join_all, join4};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::runtime::controller::{Action, Config, applier};
 use kube::runtime::reflector::{ObjectRef, Store};
@@ -125,15 +125,17 @@ fn controllers(
     let watches::Started { watches, following, clusters, users, copies } = watches::start(context, namespace);
     let known = clusters.store.clone();
     let readable = await_namespace(context.client.clone(), namespace.map(str::to_owned));
+    let reviews = crate::review::run(scoped(&context.client, namespace), Arc::clone(context));
     let (context, shutdown) = (Arc::clone(context), shutdown.clone());
     let running = async move {
         let of_cluster = |cluster| reconcile_cluster(cluster, Arc::clone(&context)).boxed();
         let of_user = |user| reconcile_user(user, Arc::clone(&context), Arc::clone(&watches)).boxed();
         let of_copy = |copy| reconcile_copy(copy, Arc::clone(&context)).boxed();
-        let working = join3(
+        let working = join4(
             control(clusters, of_cluster, concurrency, &shutdown),
             control(users, of_user, concurrency, &shutdown),
             control(copies, of_copy, concurrency, &shutdown),
+            shutdown.run_until_cancelled(reviews),
         );
         tokio::select! {
             () = readable.then(|()| following) => {}

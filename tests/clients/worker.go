@@ -15,7 +15,7 @@ import (
 // Interval, and a QoS 1 subscription after every connect.
 func worker(ctx context.Context, args []string) error {
 	flags := flag.NewFlagSet("worker", flag.ExitOnError)
-	brokers := flags.String("brokers", "127.0.0.1:1883", "addresses, separated by commas")
+	brokers := flags.String("brokers", "127.0.0.1:1883", "addresses, separated by commas; mqtts://HOST:PORT for TLS")
 	id := flags.String("id", "deploy.docer.wps.cn", "client id")
 	user := flags.String("user", "", "user name")
 	password := flags.String("password", "", "password")
@@ -83,7 +83,11 @@ func workerSubscribe(ctx context.Context, manager *autopaho.ConnectionManager, j
 func urls(brokers string) []*url.URL {
 	var list []*url.URL
 	for broker := range strings.SplitSeq(brokers, ",") {
-		list = append(list, &url.URL{Scheme: "mqtt", Host: broker})
+		scheme, host, found := strings.Cut(broker, "://")
+		if !found {
+			scheme, host = "mqtt", broker
+		}
+		list = append(list, &url.URL{Scheme: scheme, Host: host})
 	}
 	return list
 }

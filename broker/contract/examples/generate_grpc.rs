@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 /// The definitions, relative to `proto/`.
-const DEFINITIONS: [&str; 2] = ["covey/v1/admin.proto", "covey/v1/peer.proto"];
+const DEFINITIONS: [&str; 3] = ["covey/v1/admin.proto", "covey/v1/inspect.proto", "covey/v1/peer.proto"];
 /// The file that the generator writes for package `covey.v1`.
 const FILE: &str = "covey.v1.rs";
 

@@ -48,6 +48,10 @@ impl Bucket {
         (self.full_at + self.time_for(1)).saturating_duration_since(now + self.rate.burst)
     }
 
+    pub(crate) fn is_full(&self, now: Instant) -> bool {
+        self.full_at <= now
+    }
+
     fn time_for(&self, count: u32) -> Duration {
         Duration::from_secs(count.into()) / self.rate.per_second.get()
     }
@@ -78,7 +82,7 @@ impl Addresses {
         let (source, now) = (network(address), Instant::now());
         let mut buckets = self.buckets.lock();
         if buckets.len() >= ADDRESSES {
-            buckets.retain(|_, bucket| bucket.full_at > now);
+            buckets.retain(|_, bucket| !bucket.is_full(now));
             if buckets.len() >= ADDRESSES && !buckets.contains_key(&source) {
                 return;
             }

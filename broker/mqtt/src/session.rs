@@ -13,7 +13,7 @@ use bytes::Bytes;
 use covey_codec::packet::PublishProperties;
 use covey_codec::{MqttStr, PacketId, ProtocolVersion, QoS, ReasonCode};
 use futures::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Request of an authenticated client to open its session.
@@ -37,6 +37,8 @@ pub struct ConnectRequest {
     pub will: Option<Message>,
     /// Delay between the end of the connection and the will.
     pub will_delay: Duration,
+    /// Revision of the access document under which the client was admitted; `None` for a user of another source.
+    pub access_revision: Option<u64>,
 }
 
 /// An application message.
@@ -107,6 +109,8 @@ pub enum Event {
     Release(PacketId),
     /// End the connection, which no longer owns the session. MQTT 5 clients get DISCONNECT with the reason.
     Close(Close),
+    /// Report the filters of the session, each with the QoS that was requested on this connection.
+    Survey(oneshot::Sender<Vec<(MqttStr, QoS)>>),
 }
 
 /// Reason why the node ends a connection, with the reason code of the DISCONNECT.

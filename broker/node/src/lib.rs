@@ -40,6 +40,7 @@ pub use durables::{DurableTotals, Durables};
 pub use membership::{FormError, Identity, Membership, Obsolete, ResizeError, recover};
 pub use node::Node;
 pub use observer::Observer;
+pub use publish::{WillAuthor, WillJudge};
 pub use server::peer_services;
-pub use session::{NodeSession, NodeSessions};
+pub use session::{NodeSession, NodeSessions, Surveyed};
 pub use start::{StartOptions, Started, start};

@@ -15,7 +15,7 @@ use crate::lease::Lease;
 use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
 use crate::network::Network;
 use crate::publish::{RetainedMessages, Router, message};
-use crate::session::NodeSessions;
+use crate::session::{NodeSessions, Surveyed};
 use crate::state::{MetaReplica, ShardReplica};
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming};
@@ -95,6 +95,11 @@ impl Node {
     /// Returns the number of sessions on this node, by user name.
     pub fn clients_by_user(&self) -> HashMap<String, u32> {
         self.router.sessions.by_user()
+    }
+
+    /// Asks the clients of a user that are connected to this node for their subscriptions.
+    pub fn survey(&self, username: &str) -> Vec<Surveyed> {
+        self.router.sessions.survey(username)
     }
 
     /// Returns the number of transient sessions on this node.

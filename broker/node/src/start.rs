@@ -28,7 +28,7 @@ use crate::membership::{FormatLevel, Identity, Membership};
 use crate::network::Network;
 use crate::node::Node;
 use crate::observer::Observer;
-use crate::publish::{Job, RetainedMessages, Router, WillPublisher};
+use crate::publish::{Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered};
 use crate::shard::{Inbound, Leader, ShardClient};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
@@ -49,6 +49,8 @@ pub struct StartOptions {
     pub pool: Pool,
     /// Counts events of the node.
     pub observer: Arc<dyn Observer>,
+    /// Decides on wills when they are due.
+    pub judge: WillJudge,
     /// Thresholds of snapshots and of the log.
     pub tuning: Tuning,
     /// Called if a group cannot continue.
@@ -87,6 +89,8 @@ struct Inputs {
     writes: mpsc::UnboundedReceiver<Job>,
     /// Of the lease grantor.
     requests: mpsc::Receiver<Request>,
+    /// Of the leaders of all shards.
+    judge: WillJudge,
 }
 
 /// A node and its membership.
@@ -99,7 +103,8 @@ pub type Started = (Arc<Node>, Arc<Membership>);
 /// Returns [`StartError`] if the state store cannot be opened or a group cannot be started.
 pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartError>> {
     Box::pin(async move {
-        let StartOptions { config, identity, log, dir, pool, observer, tuning, fatal, supervisor, shutdown } = options;
+        let StartOptions { config, identity, log, dir, pool, observer, judge, tuning, fatal, supervisor, shutdown } =
+            options;
         let (states, leaders, inputs) = applied_states(&config);
         let channels: Arc<dyn Channels> = Arc::new(pool.clone());
         let id = identity.node();
@@ -122,7 +127,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor, tasks.clone());
         let node = Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build();
-        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests }, identity.incarnation());
+        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge }, identity.incarnation());
         let membership = Membership::new(node.clone(), identity, pool);
         node.tasks.spawn_lasting("membership", membership.clone().run());
         node.tasks.spawn_lasting("hellos", membership.clone().repeat_hellos());
@@ -223,7 +228,7 @@ impl Parts {
 }
 
 fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
-    spawn_leaders(node, inputs.leaders);
+    spawn_leaders(node, inputs.leaders, inputs.judge);
     for client in &node.router.shards {
         let run = client.clone().run(node.network.clone(), node.router.sessions.clone(), node.tasks.shutdown().clone());
         node.tasks.spawn_lasting("shard client", run);
@@ -264,9 +269,13 @@ fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
 }
 
 /// Starts the task of each shard's leader, which sleeps while another node leads the shard.
-fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>) {
-    let wills =
-        WillPublisher { router: node.router.clone(), retained: node.retained.clone(), lease: node.lease.clone() };
+fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge) {
+    let wills = WillPublisher {
+        router: node.router.clone(),
+        retained: node.retained.clone(),
+        lease: node.lease.clone(),
+        judge,
+    };
     let context = Arc::new(NodeLeaderContext {
         raft: node.raft.clone(),
         network: node.network.clone(),

@@ -50,11 +50,8 @@ impl Bans {
 
 #[cfg(test)]
 mod tests {
-    use covey_contract::config::Config;
-
     use super::*;
-    use crate::access::tests::Counts;
-    use crate::access::{Access, Options};
+    use crate::access::tests::Disk;
 
     const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
@@ -84,12 +81,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connections_are_told_when_bans_change() {
-        let (data, mount) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (data, folder, observer) = (data.path().into(), mount.path().into(), Arc::new(Counts::default()));
-        let config = Config::parse("cluster: {name: prod, uid: u-1, replicas: 1}").unwrap();
-        let options =
-            Options { data, mount: folder, anonymous: true, ..Options::new(&config, Arc::new(Vec::new), observer) };
-        let access = Access::open(options);
+        let disk = Disk::new();
+        let (access, mount) = (disk.open(), &disk.mount);
         let mut revision = access.revision();
         let shutdown = tokio_util::sync::CancellationToken::new();
         let follow = tokio::spawn(access.clone().follow(shutdown.clone()));

@@ -96,7 +96,7 @@ impl Access {
         self.accepted.contains(&credentials)
     }
 
-    fn users(&self) -> Result<Arc<Users>, Refused> {
+    pub(super) fn users(&self) -> Result<Arc<Users>, Refused> {
         self.inner.users.load_full().ok_or(Refused::Unavailable)
     }
 

@@ -13,6 +13,7 @@
 
 mod bans;
 mod candidate;
+mod denials;
 pub mod emqx;
 mod endpoint;
 mod hash;
@@ -24,6 +25,7 @@ mod observer;
 mod proof;
 mod question;
 mod remote;
+mod review;
 mod scram;
 mod sql;
 #[cfg(test)]
@@ -45,15 +47,19 @@ use covey_codec::ReasonCode;
 use covey_contract::access::{Document, Error as DocumentError, display_revision};
 use covey_contract::config::{Authentication, Config, Credentials};
 use covey_contract::proto::{AccessChanges, AccessStatus};
+use covey_core::shard::Will;
 use covey_mqtt::listener::Secret;
+use covey_node::WillAuthor;
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+pub use self::denials::Denials;
 pub use self::observer::{AuthMethod, AuthResult, Observer, SourceResult};
-pub use self::question::{Decision, Question, decide, may_take};
+pub use self::question::{Decision, Question, answer, decide, refusal};
+pub use self::review::{Review, ReviewError};
 pub use self::scram::Exchange;
 pub use self::users::Principal;
 
@@ -159,6 +165,7 @@ struct Inner {
     /// Password checks, their cache and their rate limits.
     passwords: Arc<Passwords>,
     bans: Bans,
+    denials: Denials,
     /// Where users are looked up that the document does not have.
     sources: Vec<Arc<dyn UserSource>>,
     /// Revision of the last refused document that is newer than the enforced one, and why it was refused.
@@ -211,6 +218,7 @@ impl Access {
             options,
             users: ArcSwapOption::empty(),
             bans: Bans::default(),
+            denials: Denials::default(),
             rejected: ArcSwapOption::empty(),
             loading: Mutex::default(),
         };
@@ -315,6 +323,21 @@ impl Access {
     /// Returns the ban of all clients with this address, as text for the log.
     pub fn ban_of_address(&self, peer: IpAddr) -> Option<String> {
         self.inner.bans.of_address(peer)
+    }
+
+    /// Returns the latest denials of this node.
+    pub fn denials(&self) -> &Denials {
+        &self.inner.denials
+    }
+
+    /// Returns whether a will that is due may still be published. A document that is no newer than the one that accepted it has no
+    /// say: it may not have the user yet.
+    pub fn allows_will(&self, author: &WillAuthor<'_>, will: &Will) -> bool {
+        let Some(users) = self.inner.users.load_full().filter(|users| users.revision > author.revision) else {
+            return true;
+        };
+        let user = users.get(author.username).filter(|user| user.may_take(author.client_id));
+        user.is_some_and(|user| user.may_publish(author.client_id, &will.topic, will.qos, will.retain).is_allowed())
     }
 
     /// Returns the principal with the rights that are in force now, or `None` if the user no longer exists or may no longer

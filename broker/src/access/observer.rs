@@ -42,6 +42,8 @@ pub enum SourceResult {
     Busy,
     /// There was no answer in time, or an error.
     Error,
+    /// The program is down, and a client was admitted by an earlier answer.
+    Cached,
 }
 
 impl SourceResult {

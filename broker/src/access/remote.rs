@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
 
 use super::observer::SourceResult;
 use super::user_source::{Refused, SourceContext};
@@ -75,6 +76,14 @@ impl Remote {
             if self.is_down() || begin.elapsed() >= PROBE {
                 return;
             }
+        }
+    }
+
+    /// Logs and counts a login that rests on an earlier answer, if the program does not answer now.
+    pub(super) fn note_cached_login(&self, username: &str) {
+        if self.is_down() {
+            info!(username, "login answered from the cache while its source is down");
+            self.context.observer.source_asked(SourceResult::Cached);
         }
     }
 

@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use covey_contract::access::CertificateName;
+use covey_contract::access::{CertificateName, SharedUser};
 use covey_contract::config::Credentials;
 use covey_core::access::Rules;
 use futures::future::BoxFuture;
@@ -74,6 +74,15 @@ pub(super) trait UserSource: Send + Sync + 'static {
     /// Returns why the client is not admitted.
     fn verify_token(&self, _client: &Client<'_>) -> Result<Arc<Principal>, Refused> {
         Err(Refused::Unknown)
+    }
+
+    /// Returns the user of a client with its rules, without a look at the password. `None` if the source does not have the user, or
+    /// cannot tell without credentials.
+    ///
+    /// # Errors
+    /// Returns why the user cannot be looked up.
+    fn describe<'a>(&'a self, _client: Client<'a>) -> BoxFuture<'a, Result<Option<SharedUser>, Refused>> {
+        Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Takes as long as a login with a name that the source does not have, and does not look up the client's. Called for wrong
@@ -159,13 +168,12 @@ impl Grant {
 
 #[cfg(test)]
 mod tests {
-    use covey_contract::config::Config;
     use covey_core::access::{Action, Effect, RuleParts};
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::access::tests::{Counts, apply, document, hmac, login, may_publish, user};
-    use crate::access::{Access, Failure, Options};
+    use crate::access::tests::{Disk, apply, document, hmac, login, may_publish, user};
+    use crate::access::{Access, Failure};
 
     /// A source with one user, whose password is its name.
     struct One {
@@ -212,13 +220,9 @@ mod tests {
 
     /// Opens access control with two sources. The users of the document are "ann" and "own".
     async fn open(names: [&'static str; 2]) -> (Access, [Arc<One>; 2]) {
-        let folder = tempfile::tempdir().unwrap();
-        let (data, mount) = (folder.path().join("data"), folder.path().join("mount"));
-        std::fs::create_dir(&data).unwrap();
-        let config = Config::parse("cluster: {name: prod, uid: u-1, replicas: 1}").unwrap();
-        let options = Options { data, mount, ..Options::new(&config, Arc::new(Vec::new), Arc::new(Counts::default())) };
+        let disk = Disk::new();
         let mut ones = None;
-        let access = Access::open_with(options, |context| {
+        let access = Access::open_with(disk.options(), |context| {
             let grant = || Grant::new(rules("t/1"));
             let found = names.map(|name| {
                 let kind = if name == names[0] { Credentials::Sql } else { Credentials::Http };

@@ -207,6 +207,16 @@ impl Principal {
         self.grant.as_ref()
     }
 
+    /// Returns whether the user is one of the access document.
+    pub fn is_in_document(&self) -> bool {
+        self.grant.is_none()
+    }
+
+    /// Returns the user as the document has it. That of another source has only its name.
+    pub fn entry(&self) -> &SharedUser {
+        &self.entry
+    }
+
     /// Returns when the client must have logged in again; `None` if never.
     pub fn ends(&self) -> Option<Instant> {
         self.grant.as_ref().map_or(self.token_ends, |grant| grant.ends())

@@ -227,6 +227,7 @@ mod tests {
             source: String::new(),
             verifiers,
             client_id_pattern: None,
+            quotas: None,
             rules: vec![],
         };
         let observer: Arc<dyn Observer> = Arc::new(Counts::default());

@@ -113,6 +113,7 @@ label_of!(SourceResult, "result", {
     Success = "success",
     Busy = "busy",
     Error = "error",
+    Cached = "cached",
 });
 
 label_of!(AuthMethod, "method", {

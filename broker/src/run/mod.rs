@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use covey_codec::MqttStr;
 use covey_contract::config::{Config, Credentials};
+use covey_contract::proto::inspect_server::InspectServer;
 use covey_log::marker::{self, Claimed, Directory, Expected, Fresh};
 use covey_log::segment::{self, Expect, Log};
 use covey_mqtt::connection::{Context, Drain, Limits};
@@ -29,10 +30,11 @@ use tracing::{error, info, warn};
 use uuid::Uuid;
 
 use crate::access::{self, Access};
-use crate::adapters::{AccessGuard, BrokerBackend, MetricsObserver};
+use crate::adapters::{AccessGuard, BrokerBackend, MetricsObserver, will_judge};
 use crate::admin::AdminService;
 use crate::client_port::ClientPort;
 use crate::http;
+use crate::inspect::InspectService;
 use crate::metrics::{Check, Metrics};
 use crate::readiness::{Judge, Readiness};
 use crate::recovery;
@@ -240,6 +242,7 @@ async fn open_node(options: NodeOptions) -> Result<NodeParts, Error> {
         log: log.clone(),
         dir: config.paths.data.clone(),
         pool,
+        judge: will_judge(access.clone(), metrics.clone()),
         observer: Arc::new(MetricsObserver(metrics)),
         tuning: Tuning::default(),
         fatal: Arc::new(|group, reason| end_process(&format!("group {group} cannot go on: {reason}"))),
@@ -414,8 +417,9 @@ impl Broker {
     ) -> Result<(), Error> {
         let listener = listen(address).await?;
         let tls = backend.tls.clone();
+        let inspect = InspectService { node: self.node.clone(), access: backend.access.clone() };
         let service = AdminService { node: self.node.clone(), membership, backend: Arc::new(backend) };
-        let routes = service.into_routes();
+        let routes = service.into_routes().add_service(InspectServer::new(inspect));
         let serving = peer::serve(listener, tls, Role::Operator, routes, self.process.stop.clone());
         self.process.spawn("admin port", complain("admin", serving));
         Ok(())

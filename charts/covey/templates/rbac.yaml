@@ -9,8 +9,12 @@ hold for both, so none of them may be about objects without a namespace. */ -}}
   resources: [mqttclusters, mqttusers, mqttacls]
   verbs: [get, list, watch]
 - apiGroups: [covey.io]
-  resources: [mqttclusters/status, mqttusers/status, mqttacls/status]
+  resources: [mqttclusters/status, mqttusers/status, mqttacls/status, mqttaccessreviews/status]
   verbs: [update]
+# A review is deleted five minutes after it was made.
+- apiGroups: [covey.io]
+  resources: [mqttaccessreviews]
+  verbs: [list, watch, delete]
 # The owner references of children set blockOwnerDeletion. With OwnerReferencesPermissionEnforcement (OpenShift) the API
 # server requires this permission to write such a reference. The operator sets no finalizers.
 - apiGroups: [covey.io]

@@ -12,7 +12,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-view: "true"
 rules:
 - apiGroups: [covey.io]
-  resources: [mqttclusters, mqttclusters/status, mqttusers, mqttusers/status, mqttacls, mqttacls/status]
+  resources: [mqttclusters, mqttclusters/status, mqttusers, mqttusers/status, mqttacls, mqttacls/status, mqttaccessreviews]
   verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -24,7 +24,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
 rules:
 - apiGroups: [covey.io]
-  resources: [mqttclusters, mqttclusters/scale, mqttusers, mqttacls]
+  resources: [mqttclusters, mqttclusters/scale, mqttusers, mqttacls, mqttaccessreviews]
   verbs: [get, list, watch, create, update, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -37,7 +37,7 @@ rules:
   resources: [mqttclusters, mqttclusters/status, mqttusers/status, mqttacls/status]
   verbs: [get, list, watch]
 - apiGroups: [covey.io]
-  resources: [mqttusers, mqttacls]
+  resources: [mqttusers, mqttacls, mqttaccessreviews]
   verbs: [get, list, watch, create, update, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -50,6 +50,7 @@ pub(super) fn manifests(user: &User, target: &Target, notes: &mut Notes) -> Resu
         client_id_pattern: has_client_id.then(|| "*".to_owned()),
         authentication: Authentication { password: Some(password), ..Authentication::default() },
         acl: user.rules.clone(),
+        quotas: None,
     };
     let mut text = document(&MqttUser { metadata: metadata(&object), spec, status: None })?;
     if let Ok((key, value)) = &user.password {

@@ -9,6 +9,9 @@ use jiff::Timestamp;
 
 use super::directory;
 
+/// Directory of the authority.
+const AUTHORITY: &str = "peer-ca";
+
 /// Reason why there are no certificates.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -29,7 +32,7 @@ pub(super) fn tls_folder(cluster: &Path) -> PathBuf {
 /// program authenticates to brokers.
 pub(super) fn ensure(cluster: &Path, uid: &str) -> Result<Credentials, Error> {
     let now = Timestamp::now();
-    let authority = authority(&cluster.join("peer-ca"), uid, now)?;
+    let authority = authority(&cluster.join(AUTHORITY), uid, now)?;
     let folder = tls_folder(cluster);
     directory::make(&folder)?;
     let trusted = text(&folder.join(names::TLS_CA))?.unwrap_or_default();
@@ -45,6 +48,14 @@ pub(super) fn ensure(cluster: &Path, uid: &str) -> Result<Credentials, Error> {
     }
     let leaf = authority.issue_operator(uid, now)?;
     Ok(Credentials { cluster_uid: uid.to_owned(), ca: bundle, leaf })
+}
+
+/// Returns credentials for the brokers of a cluster that another process runs. Writes nothing.
+pub(super) fn visit(cluster: &Path, uid: &str) -> Result<Credentials, Error> {
+    let read = |file| text(&cluster.join(AUTHORITY).join(file)).map(Option::unwrap_or_default);
+    let ca = read(names::TLS_CERT)?;
+    let leaf = Authority::from_pem(&ca, &read(names::TLS_KEY)?)?.issue_operator(uid, Timestamp::now())?;
+    Ok(Credentials { cluster_uid: uid.to_owned(), ca, leaf })
 }
 
 fn authority(folder: &Path, uid: &str, now: Timestamp) -> Result<Authority, Error> {

@@ -10,6 +10,7 @@ mod certificates;
 mod cluster;
 mod directory;
 mod identity;
+mod inspect;
 mod output;
 mod ports;
 mod process;
@@ -26,9 +27,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::cluster::Cluster;
 use self::directory::Directory;
+pub(crate) use self::inspect::brokers;
 use self::output::{Format, Report};
 use crate::manifest::{self, Key, Manifests};
 
+/// Data directory if none is given.
+pub(crate) const DATA: &str = "./.covey";
 /// Interval of passes while something is not ready.
 const PASS_SOON: Duration = Duration::from_millis(250);
 /// Interval of passes, and of reading the files, while everything is ready.
@@ -41,7 +45,7 @@ pub(crate) struct Arguments {
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// Directory for data, certificates and passwords.
-    #[arg(long, default_value = "./.covey")]
+    #[arg(long, default_value = DATA)]
     data: PathBuf,
     /// Port of the first broker; broker n listens on port + n.
     #[arg(long, default_value_t = covey_contract::names::PORT_MQTT)]

@@ -188,6 +188,7 @@ mod tests {
             source: String::new(),
             verifiers: vec![],
             client_id_pattern: Some("deploy.*".into()),
+            quotas: None,
             rules: vec![rule(Action::Subscribe, "jobs/#"), rule(Action::Publish, "done/{clientId}/+")],
         }
     }

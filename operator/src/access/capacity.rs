@@ -134,7 +134,15 @@ mod tests {
         let verifiers = vec![Verifier::Argon2id("x".into())];
         let topics = vec!["t".repeat(bytes)];
         let rule = Rule { effect: Effect::Allow, actions: vec![Action::Publish], topics, max_qos: None, retain: None };
-        User { name: name.into(), source: "s".into(), verifiers, client_id_pattern: None, rules: vec![rule] }.into()
+        User {
+            name: name.into(),
+            source: "s".into(),
+            verifiers,
+            client_id_pattern: None,
+            quotas: None,
+            rules: vec![rule],
+        }
+        .into()
     }
 
     fn entry<'a>(object: &'a str, bytes: usize, known: Option<&'a SharedUser>) -> Entry<'a> {

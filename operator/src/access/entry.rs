@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use covey_contract::access::{Portion, Rule, SharedUser, USER_BYTES, User, Verifier, check_client_id_pattern};
+use covey_contract::access::{Portion, Quotas, Rule, SharedUser, USER_BYTES, User, Verifier, check_client_id_pattern};
 
 use super::Candidate;
 use super::rule_set::{RuleSet, kept_denies, portions};
@@ -38,13 +38,14 @@ pub(super) struct Composed {
 struct Own<'a> {
     pattern: Option<&'a str>,
     rules: &'a [Rule],
+    quotas: Option<Quotas>,
 }
 
 impl Draft<'_> {
     pub(super) fn compose(&self) -> Composed {
-        let Candidate { client_id_pattern, rules, acls, .. } = self.candidate;
+        let Candidate { client_id_pattern, rules, acls, quotas, .. } = self.candidate;
         let pattern = client_id_pattern.as_deref();
-        let own = rules.as_ref().map(|rules| Own { pattern, rules }).map_err(Clone::clone);
+        let own = rules.as_ref().map(|rules| Own { pattern, rules, quotas: *quotas }).map_err(Clone::clone);
         let Some(previous) = self.previous else {
             let sets = acls.as_deref().unwrap_or_default();
             let wanted = own.and_then(|own| self.entry(own, &portions(sets, pattern.is_some(), None)?));
@@ -63,7 +64,7 @@ impl Draft<'_> {
             return Composed { wanted, partly: None };
         }
         let own_changes = own.and_then(|own| self.entry(own, &former));
-        let former_own = Own { pattern: previous.client_id_pattern.as_deref(), rules };
+        let former_own = Own { pattern: previous.client_id_pattern.as_deref(), rules, quotas: previous.quotas };
         let partly = own_changes.or_else(|_| self.entry(former_own, &shared(former_own)?));
         Composed { partly: partly.ok().filter(|partly| wanted.as_ref() != Ok(partly)), wanted }
     }
@@ -74,6 +75,7 @@ impl Draft<'_> {
             let (rules, portions) = previous.portions();
             rules == own.rules
                 && portions == shared
+                && previous.quotas == own.quotas
                 && previous.client_id_pattern.as_deref() == own.pattern
                 && previous.verifiers == self.verifiers
         };
@@ -87,6 +89,7 @@ impl Draft<'_> {
             verifiers: self.verifiers.clone(),
             client_id_pattern: own.pattern.map(str::to_owned),
             rules: own.rules.to_vec(),
+            quotas: own.quotas,
         };
         let user = user.with_portions(shared);
         user.rules.iter().try_for_each(|rule| rule.check(own.pattern.is_some()))?;

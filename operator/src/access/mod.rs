@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_contract::access::{Document, Effect, FORMAT, Rule, SharedUser, User, Verifier, fills_placeholder};
+use covey_contract::access::{Document, Effect, FORMAT, Quotas, Rule, SharedUser, User, Verifier, fills_placeholder};
 use covey_crds::MqttUser;
 use jiff::Timestamp;
 
@@ -46,6 +46,8 @@ pub struct Candidate {
     /// When the object was created. Of several objects with one user name the oldest keeps it.
     pub created: Option<Timestamp>,
     pub client_id_pattern: Option<String>,
+    /// Absent if there are none, or if they are invalid: `rules` then has the problem.
+    pub quotas: Option<Quotas>,
     /// The rules, or a message that says what is wrong with them.
     pub rules: Result<Vec<Rule>, String>,
     /// The `MqttAcl`s that select the user, by name. Absent if that is not known: it keeps the rules that it has of any.
@@ -107,12 +109,15 @@ pub enum Error {
 pub fn candidate(user: &MqttUser, credential: Option<Credential>, acls: Vec<Arc<RuleSet>>) -> Candidate {
     let has_pattern = user.spec.client_id_pattern.is_some();
     let rules: Result<Vec<Rule>, String> = user.spec.acl.iter().map(|rule| rule.to_access(has_pattern)).collect();
+    let quotas = user.spec.quotas.as_ref().map(covey_crds::Quotas::to_access).transpose();
+    let rules = quotas.clone().and(rules);
     Candidate {
         object: crate::user::guest::key(user).into_owned(),
         uid: user.metadata.uid.clone(),
         username: user.username().to_owned(),
         created: user.metadata.creation_timestamp.as_ref().map(|time| time.0),
         client_id_pattern: user.spec.client_id_pattern.clone(),
+        quotas: quotas.unwrap_or_default(),
         rules: rules.and_then(|rules| check_placeholders(user, &rules).map(|()| rules)),
         acls: Some(acls),
         credential,
@@ -295,6 +300,7 @@ impl Candidate {
             username: String::new(),
             created: None,
             client_id_pattern: None,
+            quotas: None,
             rules: Ok(rules),
             acls: Some(rule_set::for_anonymous(acls)),
             credential: None,

@@ -203,6 +203,7 @@ mod tests {
             source: format!("{}:{number}:password@{}", uuid::Uuid::nil(), uuid::Uuid::nil()),
             verifiers: vec![Verifier::HmacSha256 { salt: "A".repeat(24), mac: format!("{}=", "A".repeat(43)) }],
             client_id_pattern: Some(format!("line-{number:05}-*")),
+            quotas: None,
             rules: (0..5).map(|n| rule(format!("plant/{n}/{topic}/#"))).collect(),
         }
         .into()

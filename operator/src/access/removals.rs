@@ -114,6 +114,7 @@ impl HeldRemoval {
                 username: username.clone(),
                 created: None,
                 client_id_pattern: None,
+                quotas: None,
                 rules: Err("its MqttUser is gone".into()),
                 acls: None,
                 credential: None,

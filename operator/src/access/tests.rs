@@ -19,6 +19,7 @@ pub(super) fn candidate(object: &str, username: &str, second: i64) -> Candidate 
         username: username.into(),
         created: Timestamp::from_second(second).ok(),
         client_id_pattern: None,
+        quotas: None,
         rules: Ok(vec![rule("a/b")]),
         acls: Some(vec![]),
         credential: Some(Credential {
@@ -32,6 +33,20 @@ pub(super) fn candidate(object: &str, username: &str, second: i64) -> Candidate 
 
 pub(super) fn run(previous: Option<&Document>, seen: u64, candidates: &[Candidate]) -> Projection {
     project(previous, seen, None, &[], candidates, Timestamp::UNIX_EPOCH).unwrap()
+}
+
+#[test]
+fn a_changed_quota_is_a_new_revision_and_an_invalid_one_changes_nothing() {
+    let with = |quotas: &str| {
+        let user = crate::test_support::user("a", quotas);
+        [super::candidate(&user, candidate("a", "a", 1).credential, vec![])]
+    };
+    let first = run(None, 0, &with("acl: []")).document;
+    assert!(!String::from_utf8(first.to_json()).unwrap().contains("quotas"));
+    let second = run(Some(&first), 1, &with("quotas: {bytesPerSecond: 2Ki}")).document;
+    assert_eq!((second.revision, second.users[0].quotas.unwrap().bytes_per_second.unwrap().get()), (2, 2048));
+    let third = run(Some(&second), 2, &with("quotas: {connections: 0}"));
+    assert!(matches!(third.outcomes["a"], Outcome::Invalid { .. }) && third.document == second);
 }
 
 #[test]

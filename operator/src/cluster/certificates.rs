@@ -163,7 +163,8 @@ fn parse(cluster: &Basics, secret: &Secret, certificate: &str, key: &str) -> Res
     authority.map_err(|source| Error::Unusable { name: build::names_of(cluster).peer_ca, source })
 }
 
-fn text(secret: &Secret, key: &str) -> String {
+/// Returns an entry of a Secret; empty if it has none.
+pub(crate) fn text(secret: &Secret, key: &str) -> String {
     let bytes = secret.data.as_ref().and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice()).unwrap_or_default();
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -256,6 +256,7 @@ impl UserObjects {
                     acls,
                     credential,
                     overlap: None,
+                    quotas: None,
                 });
             }
         }

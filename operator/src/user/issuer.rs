@@ -69,3 +69,33 @@ async fn get(client: &Client, path: &str) -> Result<Value, String> {
     let request = http::Request::get(path).body(vec![]).map_err(|error| error.to_string())?;
     client.request(request).await.map_err(|error| format!("GET {path}: {error}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use kube::client::Body;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_api_server_that_fails_hangs_or_answers_wrongly_gives_no_keys() {
+        let users = [crate::test_support::user("a", "authentication: {serviceAccount: {name: a}}")];
+        let right = r#"{"issuer": "api", "keys": [{"kty": "RSA"}]}"#;
+        for (delay, status, body, has_keys) in [
+            (0, 200, right, true),
+            (60, 200, right, false),
+            (0, 503, right, false),
+            (0, 200, "<html>", false),
+            (0, 200, r#"{"issuer": "api", "keys": []}"#, false),
+        ] {
+            let service = tower::service_fn(move |_: http::Request<Body>| async move {
+                tokio::time::sleep(Duration::from_secs(delay)).await;
+                Ok::<_, Infallible>(http::Response::builder().status(status).body(Body::from(Vec::from(body))).unwrap())
+            });
+            let mut issuer = Issuer::default();
+            issuer.refresh(&Client::new(service, "floor"), &users).await;
+            assert_eq!(issuer.credential(&users[0]).unwrap().is_ok(), has_keys, "{status} after {delay} s: {body}");
+        }
+    }
+}

@@ -264,6 +264,7 @@ mod tests {
             source: String::new(),
             verifiers: vec![],
             client_id_pattern: None,
+            quotas: None,
             rules: vec![],
         };
         let nodes = [node(0, Some(9))];

@@ -242,9 +242,10 @@ async fn serve(
         .identity(Identity::from_pem(&data[names::TLS_CERT], &data[names::TLS_KEY]))
         .client_ca_root(Certificate::from_pem(&data[names::TLS_CA]));
     let service = AdminServer::new(Service(Arc::clone(state)));
+    let inspect = super::reviews::service(state.lock().ordinal);
     let incoming = tonic::transport::server::TcpIncoming::bind(SocketAddr::from((ip, names::PORT_ADMIN))).unwrap();
     tokio::spawn(async move {
-        let server = Server::builder().tls_config(tls).unwrap().add_service(service);
+        let server = Server::builder().tls_config(tls).unwrap().add_service(service).add_service(inspect);
         server.serve_with_incoming(incoming).await.unwrap();
     })
 }

@@ -37,6 +37,7 @@ mod proxy;
 mod real;
 mod record;
 mod reports;
+mod reviews;
 mod rights;
 mod rollouts;
 mod secrets;
@@ -49,7 +50,7 @@ mod watches;
 
 use std::path::Path;
 
-use covey_crds::{MqttAcl, MqttCluster, MqttUser};
+use covey_crds::{MqttAccessReview, MqttAcl, MqttCluster, MqttUser};
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Api, ListParams, PostParams};
@@ -93,6 +94,7 @@ async fn install(client: &Client) {
     let all = ListParams::default();
     until("the clusters", async || Api::<MqttCluster>::all(client.clone()).list(&all).await.is_ok()).await;
     until("the users", async || Api::<MqttUser>::all(client.clone()).list(&all).await.is_ok()).await;
+    until("the reviews", async || Api::<MqttAccessReview>::all(client.clone()).list(&all).await.is_ok()).await;
     until("the shared rules", async || Api::<MqttAcl>::all(client.clone()).list(&all).await.is_ok()).await;
 }
 

@@ -380,7 +380,8 @@ fn every_condition_and_every_field_has_its_page() -> Result<()> {
     let configuration = named(&["docs/configuration.md"]);
     let is_leaf = |field: &str| !facts.fields.iter().any(|other| other.starts_with(&format!("{field}.")));
     // Rules of users, of anonymous clients and of MqttAcls have their own table, and so do the sources of connections.
-    let shared = ["acl.anonymousRules.", "acl.", "rules.", "listeners.from.", "networkPolicy.monitoringFrom."];
+    let shared =
+        ["acl.anonymousRules.", "acl.", "rules.", "proposedRules.", "listeners.from.", "networkPolicy.monitoringFrom."];
     let fields = facts.fields.iter().filter_map(|field| field.strip_prefix("spec.").filter(|_| is_leaf(field)));
     let fields: Vec<&str> = fields
         .map(|field| shared.iter().find_map(|list| field.strip_prefix(list)).unwrap_or(field))

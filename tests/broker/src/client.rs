@@ -8,6 +8,7 @@ use anyhow::{Context as _, bail};
 use bytes::{Bytes, BytesMut};
 use covey_codec::packet::{
     Ack, ConnAck, Connect, Disconnect, Publish, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
+    Will, WillProperties,
 };
 use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode, encode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -32,6 +33,8 @@ pub struct Options {
     pub max_packet_size: Option<u32>,
     /// Loopback address from which it connects. Absent: the usual one.
     pub from: Option<Ipv4Addr>,
+    /// Topic of a will that is delayed until the session ends.
+    pub will: Option<&'static str>,
 }
 
 impl std::fmt::Debug for Options {
@@ -61,6 +64,7 @@ impl Options {
             clean_start: true,
             max_packet_size: None,
             from: None,
+            will: None,
         }
     }
 }
@@ -97,6 +101,16 @@ impl Client {
         connect.properties.maximum_packet_size = options.max_packet_size;
         connect.username = options.username.as_deref().map(text).transpose()?;
         connect.password = options.password.clone().map(Bytes::from);
+        if let Some(topic) = options.will {
+            let properties = WillProperties { will_delay_interval: Some(u32::MAX), ..WillProperties::default() };
+            connect.will = Some(Will {
+                topic: text(topic)?,
+                payload: "gone".into(),
+                qos: QoS::AtLeastOnce,
+                retain: false,
+                properties,
+            });
+        }
         client.send(&Packet::Connect(Box::new(connect))).await?;
         match client.packet(ANSWER).await? {
             Packet::ConnAck(answer) => Ok((client, *answer)),

@@ -61,6 +61,19 @@ func TestAccess(t *testing.T) {
 			s.Errorf("outside: %q, %v", out, err)
 		}
 	})
+	s.Run("brokers name their denials and answer a review", func(s *scenario) {
+		out := s.kubectl("-n", systemNamespace, "exec", "deploy/covey-operator", "--", "covey", "denials", "-n", s.namespace, known.user)
+		if !strings.Contains(out, `subscribe "#": `) {
+			s.Errorf("denials: %q", out)
+		}
+		s.apply(fmt.Sprintf(`apiVersion: covey.io/v1alpha1
+kind: MqttAccessReview
+metadata: {name: check}
+spec: {clusterRef: {name: %s}, username: %s, action: Subscribe, topic: inside/x}
+`, s.cluster, known.user))
+		s.kubectl("wait", "-n", s.namespace, "mqr/check", "--for=jsonpath={.status.allowed}=true", "--timeout=30s")
+		s.kubectl("delete", "-n", s.namespace, "mqr/check")
+	})
 	s.Run("a changed rule holds everywhere within 5 s", func(s *scenario) { changedRule(s, known) })
 	s.Run("a deleted user is out", deletedUser)
 	s.Run("a token of a ServiceAccount proves its user", serviceAccountToken)

@@ -71,14 +71,14 @@ func TestTeams(t *testing.T) {
 	s.uninstall(systemNamespace)
 	// They belong to the release that made them.
 	s.kubectl("delete", "-n", s.namespace, "mqttclusters", "--all", "--timeout=60s")
-	s.kubectl("delete", "crd", "mqttclusters.covey.io", "mqttusers.covey.io", "mqttacls.covey.io", "--timeout=60s")
+	s.kubectl("delete", "crd", "mqttclusters.covey.io", "mqttusers.covey.io", "mqttacls.covey.io", "mqttaccessreviews.covey.io", "--timeout=60s")
 	for _, team := range []string{"press", "paint"} {
 		s.documented("teams", "helm install covey charts/covey -n "+team)
 		s.kubectl("wait", "deployment", "--all", "-n", team, "--for=condition=Available", "--timeout=60s")
 	}
 	s.uninstall("paint")
 	s.uninstall("press")
-	s.kubectl("delete", "crd", "mqttclusters.covey.io", "mqttusers.covey.io", "mqttacls.covey.io", "--timeout=60s")
+	s.kubectl("delete", "crd", "mqttclusters.covey.io", "mqttusers.covey.io", "mqttacls.covey.io", "mqttaccessreviews.covey.io", "--timeout=60s")
 	s.installed()
 }
 

@@ -14,6 +14,7 @@ mod shared;
 mod verifier;
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -68,6 +69,21 @@ pub struct User {
     pub client_id_pattern: Option<String>,
     /// Access rules: the user's own, then those of `MqttAcl`s.
     pub rules: Vec<Rule>,
+    /// `None` if the user has no quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<Quotas>,
+}
+
+/// What all clients of a user may take of one broker together; `None` is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Quotas {
+    /// Client ids that are connected at the same time.
+    pub connections: Option<NonZeroU32>,
+    /// PUBLISH packets in a second.
+    pub publishes_per_second: Option<NonZeroU32>,
+    /// Bytes of PUBLISH packets in a second.
+    pub bytes_per_second: Option<NonZeroU32>,
 }
 
 /// One access rule of a user.
@@ -181,7 +197,14 @@ impl Document {
 impl User {
     /// Returns the entry for clients without a user name. It has no verifier, so no client can prove to be it.
     pub fn anonymous(rules: Vec<Rule>) -> Self {
-        Self { name: String::new(), source: String::new(), verifiers: vec![], client_id_pattern: None, rules }
+        Self {
+            name: String::new(),
+            source: String::new(),
+            verifiers: vec![],
+            client_id_pattern: None,
+            quotas: None,
+            rules,
+        }
     }
 
     fn checked(&self) -> Result<(), Error> {
@@ -294,6 +317,7 @@ mod tests {
             source: String::new(),
             verifiers: vec![],
             client_id_pattern: None,
+            quotas: None,
             rules: vec![Rule {
                 effect: Effect::Allow,
                 actions: vec![Action::Publish],

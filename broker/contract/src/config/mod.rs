@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use authentication::{Authentication, Driver, Http, Jwt, Sql};
 pub use listener::{ClientAuth, Credentials, Listener, Protocol, WebSocket};
-pub use rates::Rates;
+pub use rates::{Flapping, Rates};
 pub use sql_query::{BadQuery, Parameter, SqlQuery};
 
 use self::durations::{milliseconds, seconds};
@@ -150,6 +150,8 @@ pub struct Mqtt {
     pub grants_in_part: bool,
     /// Rates of clients.
     pub rates: Rates,
+    /// `None` if clients may connect as often as they like.
+    pub flapping: Option<Flapping>,
     /// Response Information for clients that ask for it; `{username}` and `{clientId}` are replaced. `None`: they get none.
     pub response_information: Option<String>,
 }
@@ -165,6 +167,7 @@ impl Default for Mqtt {
             max_keep_alive: 0,
             grants_in_part: false,
             rates: Rates::default(),
+            flapping: None,
             response_information: None,
         }
     }

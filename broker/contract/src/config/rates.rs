@@ -1,8 +1,11 @@
 //! The rates of clients in the configuration file.
 
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use super::durations::seconds;
 
 /// What clients may do in a second. What comes in ten seconds may come at once; `None` is no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +34,17 @@ impl Rates {
     }
 }
 
+/// When a broker bans a client that connects again and again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Flapping {
+    /// Connections that a client may open in a minute.
+    pub connects_per_minute: u32,
+    /// Duration of the ban.
+    #[serde(rename = "banSeconds", with = "seconds")]
+    pub ban: Duration,
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::Config;
@@ -47,6 +61,7 @@ mod tests {
         assert!(text.contains("publishesPerClient: 5") && !text.contains("bytesPerClient"), "{text}");
         assert_eq!(Config::parse(&text).unwrap(), limited);
         assert!(!config("").unwrap().to_yaml().unwrap().contains("rates"));
+        assert!(!text.contains("flapping"), "{text}");
         assert!(config("publishesPerClient: 0").is_err());
     }
 }

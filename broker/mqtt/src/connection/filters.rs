@@ -45,6 +45,10 @@ impl Filters {
         }
     }
 
+    pub(super) fn to_vec(&self) -> Vec<(MqttStr, QoS)> {
+        self.requested.iter().map(|(filter, qos)| (filter.clone(), *qos)).collect()
+    }
+
     /// Removes and returns the filters that are not allowed.
     pub(super) fn revoke(&mut self, is_allowed: impl Fn(&MqttStr, QoS) -> bool) -> Vec<MqttStr> {
         let revoked = self.requested.extract_if(|filter, qos| !is_allowed(filter, *qos));

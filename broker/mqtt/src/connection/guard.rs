@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_codec::{MqttStr, Packet, QoS, ReasonCode};
-use covey_contract::access::CertificateName;
+use covey_contract::access::{CertificateName, Quotas};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -60,6 +60,31 @@ pub trait Guard: Send + Sync + 'static {
     /// Returns a receiver of the revision. It is notified whenever the result of [`Guard::refresh`], of [`Guard::ban_of`] or of
     /// an access check may have changed.
     fn revision(&self) -> watch::Receiver<u64>;
+
+    /// Keeps a denial for people who ask why a client is refused.
+    fn record(&self, denial: Denial<'_>);
+}
+
+/// Something that a client was refused.
+#[derive(Debug, Clone, Copy)]
+pub struct Denial<'a> {
+    /// User name; for a CONNECT the one that the client has sent.
+    pub username: &'a str,
+    /// Client id; for a CONNECT the one that the client has sent.
+    pub client_id: &'a str,
+    /// Address of the client.
+    pub peer: IpAddr,
+    /// [`Denial::CONNECT`], `publish`, `subscribe` or `will`.
+    pub action: &'static str,
+    /// Topic name or filter; empty for a CONNECT.
+    pub topic: &'a str,
+    /// Explanation for people.
+    pub reason: &'a str,
+}
+
+impl Denial<'_> {
+    /// The action of a refused CONNECT.
+    pub const CONNECT: &'static str = "connect";
 }
 
 /// What a client presents in one step of an enhanced authentication. Its `Debug` output hides the data.
@@ -99,6 +124,12 @@ pub trait Principal: Send + Sync + 'static {
 
     /// Returns when the client must have logged in again, because its token ends; `None` if never.
     fn ends(&self) -> Option<Instant>;
+
+    /// Returns whether the user is in the access document, so that every node has its rules.
+    fn is_in_document(&self) -> bool;
+
+    /// Returns what all clients of the user may take of this node together; `None` if there is no limit.
+    fn quotas(&self) -> Option<Quotas>;
 
     /// Checks that the user may publish to the topic at this QoS and with this retain flag.
     ///
@@ -178,6 +209,6 @@ pub trait Observer: Send + Sync + 'static {
     /// A message was dropped because it expired while it waited for the client to take others.
     fn dropped_expired(&self, qos: QoS);
 
-    /// A queued message was dropped because the rules no longer allow its topic.
+    /// A queued message or a will was dropped because the rules no longer allow its topic.
     fn dropped_not_allowed(&self, qos: QoS);
 }

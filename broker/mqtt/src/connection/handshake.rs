@@ -18,10 +18,12 @@ use super::arrival::Arrival;
 use super::auth::{Handshake, Reauthentication};
 use super::close::{Refusal, Rejected};
 use super::connack::{connack, response_information};
-use super::guard::{Guard, Principal};
+use super::denials::WillHead;
+use super::guard::{Denial, Guard, Principal};
 use super::keep_alive::KeepAlive;
 use super::open::{Accepts, Connection, Parts};
 use super::owned::Owned;
+use super::quota::{Full, Seat};
 use super::wire::{Input, Output, Progress, progress};
 use super::{Context, Limits};
 use crate::session::{ConnectRequest, Message, Sessions};
@@ -46,15 +48,16 @@ where
     let mut input = Input::new(context.limits.max_packet_size, context.limits.connect_size_max);
     let mut client_max = None;
     let answer = async {
-        let (connect, room) = first_packet(io, &mut input, context).await?;
+        let (mut connect, room) = first_packet(io, &mut input, context).await?;
         let version = connect.protocol_version;
         client_max = connect.properties.maximum_packet_size;
         let mut output = Output::new(version, client_max);
         let handshake = Handshake { io, input: &mut input, output: &mut output, arrival };
         tokio::select! {
-            done = admit(connect, handshake, context) => {
+            done = admit(&mut connect, handshake, context) => {
                 // From here on the limits of an admitted client apply.
                 drop(room);
+                let done = done.inspect_err(|refusal| record(context.guard(), &connect, arrival, refusal));
                 done.map(|admitted| (admitted, output))
             }
             () = context.drain.turn() => {
@@ -184,7 +187,7 @@ fn unreadable(error: DecodeError, input: &Input) -> Refusal {
 
 /// Checks limits and rules, authenticates the client and opens its session.
 async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
-    mut connect: Box<Connect>,
+    connect: &mut Connect,
     mut handshake: Handshake<'_, IO>,
     context: &Arc<Context<N, G>>,
 ) -> Result<Admitted<N, G>, Refusal> {
@@ -196,18 +199,16 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     let take_slot = || context.slots.take().map_err(|full| refused(ReasonCode::QuotaExceeded, full));
     // A full node checks no password. The slot is not held meanwhile, or unauthenticated clients could occupy all slots.
     drop(take_slot()?);
-    let (client_id, assigned) = client_id(&connect)?;
+    let (client_id, assigned) = client_id(connect)?;
     tracing::Span::current().record("client_id", tracing::field::display(client_id.escape_debug()));
     // Subscribed before the rules are read, so that no change of them is missed.
     let revision = context.guard.revision();
-    let (principal, last_data) = handshake.authenticate(&mut connect, &client_id, context).await?;
+    let admitted_under = *revision.borrow();
+    let (principal, last_data) = handshake.authenticate(connect, &client_id, context).await?;
     let slot = take_slot()?;
-    let will = connect.will.take();
-    if !is_will_allowed(will.as_ref(), &*principal, &client_id) {
-        return Err(refused(ReasonCode::NotAuthorized, "will is not allowed"));
-    }
-    let (expiry, accepts) = (session_expiry(&connect, assigned, limits), Accepts::of(&connect));
-    let will_delay = will.as_ref().and_then(|will| will.properties.will_delay_interval).unwrap_or(0);
+    let (will, seat) = check_user(connect, &*principal, &client_id, context)?;
+    let (expiry, accepts) = (session_expiry(connect, assigned, limits), Accepts::of(connect));
+    let will_delay = connect.will.as_ref().and_then(|will| will.properties.will_delay_interval).unwrap_or(0);
     let request = ConnectRequest {
         client_id: client_id.clone(),
         assigned,
@@ -216,14 +217,18 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         clean_start: connect.clean_start,
         expiry,
         receive_maximum: accepts.receive_maximum,
-        will: will.map(will_message),
+        will: connect.will.take().map(will_message),
         will_delay: Duration::from_secs(will_delay.into()),
+        access_revision: principal.is_in_document().then_some(admitted_under),
     };
     let connected = context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
+    if let Some(flapping) = context.flapping.as_ref().filter(|_| !assigned) {
+        flapping.count(principal.name(), &client_id);
+    }
     let present = connected.session_present && !connect.clean_start;
-    let (mut connack, keep_alive) = connack(&connect, assigned.then_some(&client_id), present, expiry, limits);
+    let (mut connack, keep_alive) = connack(connect, assigned.then_some(&client_id), present, expiry, limits);
     connack.properties.authentication_data = last_data;
-    connack.properties.response_information = response_information(&connect, principal.name(), &client_id, limits);
+    connack.properties.response_information = response_information(connect, principal.name(), &client_id, limits);
     let (session, events, filters) = (Owned::new(connected.session), connected.events, connected.filters);
     let parts = Parts {
         session,
@@ -231,9 +236,11 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         is_resumed: present,
         filters,
         slot,
+        seat,
+        will,
         client_id,
         peer: handshake.arrival.address,
-        reauthentication: Reauthentication::of(&connect),
+        reauthentication: Reauthentication::of(connect),
         version,
         principal,
         revision,
@@ -244,9 +251,36 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     Ok(Admitted { parts, connack })
 }
 
-/// Returns whether the user may publish the will, if there is one.
-fn is_will_allowed(will: Option<&Will>, principal: &impl Principal, client_id: &str) -> bool {
-    will.is_none_or(|will| principal.may_publish(client_id, &will.topic, will.qos, will.retain).is_ok())
+/// Checks that an authenticated client does not flap, may publish its will, and is within the quotas of its user.
+fn check_user<N, G: Guard>(
+    connect: &Connect,
+    user: &G::Principal,
+    client_id: &MqttStr,
+    context: &Context<N, G>,
+) -> Result<(Option<Box<WillHead>>, Option<Seat>), Refusal> {
+    let refused = |code, detail: &str| Refusal::answered(code, connect.protocol_version, detail.to_owned());
+    if context.flapping.as_ref().is_some_and(|flapping| flapping.refuses(user.name(), client_id)) {
+        return Err(refused(ReasonCode::Banned, "the client connects too often"));
+    }
+    let will = connect.will.as_ref().map(WillHead::of).map(Box::new);
+    if let Some(Err(denied)) = will.as_ref().map(|will| will.check(user, client_id)) {
+        return Err(refused(ReasonCode::NotAuthorized, &format!("will is not allowed: {denied}")));
+    }
+    let seat = context.accounts.admit(user, client_id);
+    Ok((will, seat.map_err(|Full| refused(ReasonCode::QuotaExceeded, "quota of connections of the user is reached"))?))
+}
+
+/// Records a CONNECT that is refused with a reason code.
+fn record(guard: &impl Guard, connect: &Connect, arrival: &Arrival, refusal: &Refusal) {
+    let Some((code, _)) = refusal.answer else { return };
+    guard.record(Denial {
+        username: connect.username.as_deref().unwrap_or_default(),
+        client_id: &connect.client_id,
+        peer: arrival.address,
+        action: Denial::CONNECT,
+        topic: "",
+        reason: &format!("{code:?}: {}", refusal.detail),
+    });
 }
 
 /// Returns the client id and whether the server assigned it ([MQTT-3.1.3-6], [MQTT-3.1.3-7]).

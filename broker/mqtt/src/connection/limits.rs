@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_contract::config::{Config, Listener, Rates};
+use covey_contract::config::{Config, Flapping, Listener, Rates};
 
 /// Bytes of unanswered packets of one client, unless a single packet may be larger.
 const HELD_BYTES_MAX: usize = 1 << 20;
@@ -48,6 +48,8 @@ pub struct Limits {
     pub keep_alive_max: Option<u16>,
     /// Rates of clients.
     pub rates: Rates,
+    /// When clients that connect again and again are banned; `None` if never.
+    pub flapping: Option<Flapping>,
     /// Template of the Response Information, with `{username}` and `{clientId}`; `None` if clients get none.
     pub response_information: Option<String>,
     /// Time from the accepted socket to the complete CONNECT, and from there to the end of an enhanced authentication.
@@ -77,6 +79,7 @@ impl Limits {
             expiry_max: config.sessions.expiry_max,
             keep_alive_max: Some(config.mqtt.max_keep_alive).filter(|seconds| *seconds > 0),
             rates: config.mqtt.rates,
+            flapping: config.mqtt.flapping,
             response_information: config.mqtt.response_information.clone(),
             connect_timeout: Duration::from_secs(10),
             write_timeout: Duration::from_secs(10),

@@ -25,8 +25,10 @@ mod auth;
 mod close;
 mod connack;
 mod deliveries;
+mod denials;
 mod drain;
 mod filters;
+mod flapping;
 mod guard;
 mod handshake;
 mod inbound;
@@ -37,6 +39,7 @@ mod outbound;
 mod owned;
 mod pace;
 mod packet_ids;
+mod quota;
 mod replies;
 mod slots;
 mod subscribe;
@@ -57,9 +60,11 @@ pub use arrival::ClientCount;
 pub(crate) use arrival::{Arrival, Places};
 pub use close::{Closed, Rejected};
 pub use drain::Drain;
-pub use guard::{AuthRequest, AuthStep, Denied, Guard, Observer, Principal};
+pub use guard::{AuthRequest, AuthStep, Denial, Denied, Guard, Observer, Principal};
 pub use limits::Limits;
 
+use self::flapping::Detector;
+use self::quota::Accounts;
 use self::slots::{Slots, permits};
 use crate::rate::Addresses;
 use crate::session::Sessions;
@@ -82,6 +87,10 @@ pub struct Context<N, G> {
     places: Places,
     /// New connections by address; `None` if their rate is not limited.
     arrivals: Option<Arc<Addresses>>,
+    /// Recent connections by client; `None` if flapping is not detected.
+    flapping: Option<Arc<Detector>>,
+    /// What users with quotas take of the node.
+    accounts: Arc<Accounts>,
     /// Ends the connections when the node stops.
     drain: Drain,
 }
@@ -106,6 +115,8 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             connect_bytes: Arc::new(permits(limits.connect_bytes_max)),
             places: Places::new(limits.waiting_max),
             arrivals: arrivals(limits.rates),
+            flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
+            accounts: Arc::default(),
             sessions,
             guard,
             observer,
@@ -124,6 +135,8 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             connect_bytes: self.connect_bytes.clone(),
             places: self.places.clone(),
             arrivals: arrivals(listener.rates).or_else(|| self.arrivals.clone()),
+            flapping: self.flapping.clone(),
+            accounts: self.accounts.clone(),
             drain: self.drain.clone(),
             guard,
             limits,

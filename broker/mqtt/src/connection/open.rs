@@ -24,12 +24,14 @@ use super::aliases::{Aliases, SentAliases};
 use super::auth::Reauthentication;
 use super::close::{Closed, Ending};
 use super::deliveries::Deliveries;
+use super::denials::{LOGGED_TOPIC, WillHead};
 use super::filters::Filters;
-use super::guard::{Denied, Guard, Principal};
+use super::guard::{Guard, Principal};
 use super::keep_alive::KeepAlive;
 use super::owned::Owned;
 use super::pace::Pace;
 use super::packet_ids::PacketIds;
+use super::quota::Seat;
 use super::replies::{Order, Replies, Reply};
 use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodbye};
@@ -42,8 +44,6 @@ const EVENTS_PER_TURN: usize = 64;
 const PACKETS_PER_TURN: usize = 64;
 /// Unanswered requests other than publishes above which a client is not read.
 const HELD_REQUESTS_MAX: usize = 256;
-/// Characters of a topic in the log.
-const LOGGED_TOPIC: usize = 256;
 /// Duration of the timer while there is no deadline.
 const NO_DEADLINE: Duration = Duration::from_hours(24);
 
@@ -55,6 +55,8 @@ pub(super) struct Parts<N: Sessions, G: Guard> {
     /// Filters of a resumed session.
     pub(super) filters: Vec<MqttStr>,
     pub(super) slot: Slot,
+    pub(super) seat: Option<Seat>,
+    pub(super) will: Option<Box<WillHead>>,
     pub(super) reauthentication: Option<Box<Reauthentication<G::Exchange>>>,
     pub(super) client_id: MqttStr,
     pub(super) peer: IpAddr,
@@ -133,30 +135,16 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     /// Whether deliveries are checked against the rules: there may be messages of subscriptions that are allowed in
     /// part, or that were allowed under other rules, because the session was resumed or the rules have changed.
     pub(super) checks_deliveries: bool,
-    /// True once a denied publish or filter of this connection was logged.
-    pub(super) denial_logged: bool,
+    /// Denials that were recorded since the rules of the user last changed.
+    pub(super) denials: u8,
+    /// `None` if the client has no will.
+    pub(super) will: Option<Box<WillHead>>,
     /// Revision of the access rules.
     revision: watch::Receiver<u64>,
     /// Counts the client towards `max_connections`.
     _slot: Slot,
     /// `None` if CONNECT had no Authentication Method.
     pub(super) reauthentication: Option<Box<Reauthentication<G::Exchange>>>,
-}
-
-impl<N: Sessions, G: Guard> Connection<N, G> {
-    /// Logs that the rules deny an action. One line per connection: a client can repeat it as fast as it sends.
-    pub(super) fn log_denial(&mut self, action: &'static str, topic: &str, denied: &Denied) {
-        if !std::mem::replace(&mut self.denial_logged, true) {
-            let topic: String = topic.chars().take(LOGGED_TOPIC).collect();
-            info!(
-                user = self.principal.name(),
-                action,
-                ?topic,
-                reason = %denied,
-                "denied by the access rules; later ones are only counted"
-            );
-        }
-    }
 }
 
 /// What ended a wait of the loop.
@@ -182,7 +170,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Box::new(Self {
             aliases: Aliases::new(context.limits.topic_alias_maximum),
             sent_aliases: SentAliases::new(parts.accepts.topic_alias_maximum),
-            pace: Pace::new(context.limits.rates),
+            pace: Pace::new(context.limits.rates, parts.seat),
             context,
             client_id: parts.client_id,
             peer: parts.peer,
@@ -201,7 +189,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             stalled: None,
             wants_reasons: parts.accepts.reasons,
             checks_deliveries,
-            denial_logged: false,
+            denials: 0,
+            will: parts.will,
             revision: parts.revision,
             _slot: parts.slot,
             reauthentication: parts.reauthentication,
@@ -211,7 +200,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Serves the client until the connection ends.
     pub(super) async fn run<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, mut io: IO) {
         info!(user = self.principal.name(), "connection opened");
-        let ending = self.serve(&mut io).await;
+        let mut ending = self.serve(&mut io).await;
+        ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
+        // Frees its seat before the client learns of the end.
+        self.pace = None;
         let Self { context, version, session, mut output, .. } = *self;
         // A client that has sent DISCONNECT may wait for the close and then connect to another node, which must find its will
         // dropped ([MQTT-3.14.4-3]).
@@ -427,7 +419,12 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Puts the rights of this principal in force, unless they are.
     pub(super) fn set_principal(&mut self, principal: Arc<G::Principal>) {
         if !Arc::ptr_eq(&principal, &self.principal) {
+            if principal.quotas() != self.principal.quotas() {
+                let seat = self.context.accounts.keep(&*principal, &self.client_id);
+                self.pace = Pace::new(self.context.limits.rates, seat);
+            }
             self.principal = principal;
+            self.denials = 0;
             self.checks_deliveries = true;
             self.revoke_subscriptions();
         }
@@ -444,6 +441,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let Some(first) = revoked.first() else { return };
         let filter: String = first.chars().take(LOGGED_TOPIC).collect();
         info!(count = revoked.len(), ?filter, "subscriptions revoked");
+        self.record("subscribe", first, "the rules no longer allow it: the subscription was removed");
         for _ in &revoked {
             self.context.observer.subscription_revoked();
         }

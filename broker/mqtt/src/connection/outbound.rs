@@ -26,6 +26,11 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 self.push(&Packet::PubRel(Ack::success(packet_id)))
             }
             Event::Close(close) => Err(close.into()),
+            Event::Survey(reply) => {
+                // Fails if the survey has ended.
+                drop(reply.send(self.filters.to_vec()));
+                Ok(())
+            }
         }
     }
 

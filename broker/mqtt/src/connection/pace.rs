@@ -1,4 +1,4 @@
-//! The rates of one client (`mqtt.rates`).
+//! The rates of one client (`mqtt.rates`) and of its user (`quotas`).
 //!
 //! A client that exceeds them is not read for as long as its bucket needs to recover. TCP then slows it down, and nothing is
 //! lost. Its keep alive does not run meanwhile, because its PINGREQ may wait behind publishes that are not read.
@@ -11,6 +11,7 @@ use covey_contract::config::Rates;
 use tokio::time::Instant;
 use tracing::info;
 
+use super::quota::Seat;
 use crate::rate::{Bucket, Rate};
 
 /// Time whose worth of connections, publishes and bytes may come at once: devices send what they collected while they were
@@ -22,11 +23,50 @@ pub(super) fn rate(per_second: NonZeroU32) -> Rate {
     Rate { per_second, burst: BURST }
 }
 
+/// A bucket of publishes and one of bytes; `None` is no limit.
+#[derive(Debug, Default)]
+pub(super) struct Buckets {
+    publishes: Option<Bucket>,
+    bytes: Option<Bucket>,
+}
+
+impl Buckets {
+    /// Both rates are per second.
+    pub(super) fn full(publishes: Option<NonZeroU32>, bytes: Option<NonZeroU32>, now: Instant) -> Self {
+        let bucket = |per_second| Bucket::full(rate(per_second), now);
+        Self { publishes: publishes.map(bucket), bytes: bytes.map(bucket) }
+    }
+
+    /// Counts a packet of `size` bytes, and returns the time until another may follow.
+    pub(super) fn take(&mut self, is_publish: bool, size: usize, now: Instant) -> Duration {
+        if let Some(publishes) = self.publishes.as_mut().filter(|_| is_publish) {
+            publishes.take(1, now);
+        }
+        if let Some(bytes) = &mut self.bytes {
+            bytes.take(u32::try_from(size).unwrap_or(u32::MAX), now);
+        }
+        self.wait(now)
+    }
+
+    pub(super) fn wait(&self, now: Instant) -> Duration {
+        self.iter().map(|bucket| bucket.wait(now)).max().unwrap_or_default()
+    }
+
+    pub(super) fn are_full(&self, now: Instant) -> bool {
+        self.iter().all(|bucket| bucket.is_full(now))
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Bucket> {
+        self.publishes.iter().chain(&self.bytes)
+    }
+}
+
 /// What a client may still send.
 #[derive(Debug)]
 pub(super) struct Pace {
-    publishes: Option<Bucket>,
-    bytes: Option<Bucket>,
+    own: Buckets,
+    /// `None` if its user has no quotas.
+    seat: Option<Seat>,
     /// End of the pause in which the client is not read. It stays set until [`Pace::resume`] finds that it has passed.
     paused_until: Option<Instant>,
     /// True once a pause was logged.
@@ -34,26 +74,21 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns `None` if the client has no limits.
-    pub(super) fn new(rates: Rates) -> Option<Box<Self>> {
+    /// Returns `None` if the client has no limits. It begins with a pause if its user has used up its quotas.
+    pub(super) fn new(rates: Rates, seat: Option<Seat>) -> Option<Box<Self>> {
         let now = Instant::now();
-        let bucket = |per_second: Option<NonZeroU32>| per_second.map(|per_second| Bucket::full(rate(per_second), now));
-        let (publishes, bytes) = (bucket(rates.publishes_per_client), bucket(rates.bytes_per_client));
-        let is_limited = publishes.is_some() || bytes.is_some();
-        is_limited.then(|| Box::new(Self { publishes, bytes, paused_until: None, is_logged: false }))
+        let own = Buckets::full(rates.publishes_per_client, rates.bytes_per_client, now);
+        let paused_until = seat.as_ref().map(|seat| now + seat.wait(now));
+        let is_limited = seat.is_some() || own.iter().next().is_some();
+        is_limited.then(|| Box::new(Self { own, seat, paused_until, is_logged: false }))
     }
 
-    /// Counts a packet of `size` bytes, and begins a pause if the client has used up its rates.
+    /// Counts a packet of `size` bytes, and begins a pause if the client has used up its rates or its user's quotas.
     pub(super) fn count(&mut self, packet: &Packet, size: usize) {
-        let now = Instant::now();
-        if let Some(publishes) = self.publishes.as_mut().filter(|_| matches!(packet, Packet::Publish(_))) {
-            publishes.take(1, now);
-        }
-        if let Some(bytes) = &mut self.bytes {
-            bytes.take(u32::try_from(size).unwrap_or(u32::MAX), now);
-        }
-        let wait = [&self.publishes, &self.bytes].into_iter().flatten().map(|bucket| bucket.wait(now)).max();
-        self.paused_until = wait.filter(|wait| !wait.is_zero()).map(|wait| now + wait);
+        let (now, is_publish) = (Instant::now(), matches!(packet, Packet::Publish(_)));
+        let of_user = self.seat.as_ref().filter(|_| is_publish).map(|seat| seat.take(size, now));
+        let wait = self.own.take(is_publish, size, now).max(of_user.unwrap_or_default());
+        self.paused_until = (!wait.is_zero()).then(|| now + wait);
         if self.paused_until.is_some() && !std::mem::replace(&mut self.is_logged, true) {
             info!("the client exceeds its rates and is slowed down; later pauses are not logged");
         }

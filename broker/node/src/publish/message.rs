@@ -86,7 +86,7 @@ pub(super) fn split_publisher(mut stored: Bytes) -> (Bytes, Option<Box<str>>) {
 }
 
 /// Returns the length of the packet with which the bytes begin (MQTT 5, 2.1.4), but not more than there are.
-fn packet_len(bytes: &[u8]) -> usize {
+pub(super) fn packet_len(bytes: &[u8]) -> usize {
     let mut remaining = 0;
     for (place, byte) in bytes.iter().skip(1).take(4).enumerate() {
         remaining |= usize::from(byte & 0x7f) << (7 * place);

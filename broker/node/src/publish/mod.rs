@@ -8,3 +8,4 @@ mod will;
 pub(crate) use retained::{Job, Reading, RetainedMessages};
 pub(crate) use route::{PendingAck, Router};
 pub(crate) use will::WillPublisher;
+pub use will::{WillAuthor, WillJudge};

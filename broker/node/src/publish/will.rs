@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use covey_core::shard::{Once, Publication, Will};
 use covey_types::NodeEpoch;
+use serde::{Deserialize, Serialize};
+use tracing::info;
 
 use super::message;
 use super::retained::RetainedMessages;
@@ -14,8 +17,29 @@ use crate::lease::Lease;
 /// Pause before a will is published again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+/// Returns whether the rules in force still allow a will. It must not block.
+pub type WillJudge = Arc<dyn Fn(&WillAuthor<'_>, &Will) -> bool + Send + Sync>;
+
+/// The user of the access document who has left a will. It is stored behind the packet in the will's body, as postcard; a
+/// version that does not know this reads only the packet.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WillAuthor<'a> {
+    /// Revision of the access document under which the will was accepted.
+    pub revision: u64,
+    /// Empty for a client without a user name.
+    pub username: &'a str,
+    /// Client id, given or assigned.
+    pub client_id: &'a str,
+}
+
+impl WillAuthor<'_> {
+    /// Returns the body of a will with this author.
+    pub(crate) fn append_to(&self, packet: &[u8]) -> Bytes {
+        [packet, &covey_core::encode(self)].concat().into()
+    }
+}
+
 /// Publishes wills under the epochs of this node.
-#[derive(Debug)]
 pub(crate) struct WillPublisher {
     /// Sends a will to its subscribers.
     pub(crate) router: Arc<Router>,
@@ -23,12 +47,27 @@ pub(crate) struct WillPublisher {
     pub(crate) retained: Arc<RetainedMessages>,
     /// A will is published under a lease only.
     pub(crate) lease: Arc<Lease>,
+    /// Asked about each will that names its author.
+    pub(crate) judge: WillJudge,
+}
+
+impl std::fmt::Debug for WillPublisher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WillPublisher").finish_non_exhaustive()
+    }
 }
 
 impl WillPublisher {
     /// Publishes a will under this node's epoch, and again under later epochs until it succeeds. Receivers deduplicate
-    /// by `key`.
-    pub(crate) async fn publish(&self, key: Box<str>, will: Will) {
+    /// by `key`. A will that the rules no longer allow is discarded.
+    pub(crate) async fn publish(&self, key: Box<str>, mut will: Will) {
+        let author = will.body.split_off(message::packet_len(&will.body));
+        if let Ok(author) = postcard::from_bytes::<WillAuthor<'_>>(&author)
+            && !(self.judge)(&author, &will)
+        {
+            info!(user = author.username, client_id = author.client_id, "will discarded, the rules no longer allow it");
+            return;
+        }
         loop {
             if let Some(epoch) = self.lease.epoch()
                 && self.lease.until_valid(epoch).await.is_ok()
@@ -64,5 +103,16 @@ impl WillPublisher {
             Ok(pending) => pending.outcome().await.is_some(),
             Err(_) => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_author_of_a_will_keeps_its_format() {
+        let author = WillAuthor { revision: 7, username: "ann", client_id: "c" };
+        assert_eq!(author.append_to(b"packet"), &b"packet\x07\x03ann\x01c"[..]);
     }
 }

@@ -19,7 +19,7 @@ use super::node_session::NodeSession;
 use super::shares::Shares;
 use super::unanswered::Unanswered;
 use crate::clock::whole_seconds;
-use crate::publish::message;
+use crate::publish::{WillAuthor, message};
 use crate::shard::HeldSession;
 use crate::transient::TransientSession;
 
@@ -107,7 +107,7 @@ impl NodeSessions {
             connection,
             clean_start: request.clean_start,
             expiry: whole_seconds(request.expiry),
-            will: request.will.as_ref().map(|will| will_of(will, request.will_delay)),
+            will: request.will.as_ref().map(|will| will_of(will, request)),
             limits: self.0.limits(),
         }
     }
@@ -157,12 +157,16 @@ impl NodeSessions {
     }
 }
 
-fn will_of(will: &Message, delay: Duration) -> Will {
+fn will_of(will: &Message, request: &ConnectRequest) -> Will {
+    let mut body = message::encode(will);
+    if let Some(revision) = request.access_revision {
+        body = WillAuthor { revision, username: &request.principal, client_id: &request.client_id }.append_to(&body);
+    }
     Will {
         topic: will.topic.as_str().into(),
         qos: will.qos,
         retain: will.retain,
-        delay: whole_seconds(delay),
-        body: message::encode(will),
+        delay: whole_seconds(request.will_delay),
+        body,
     }
 }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use covey_codec::{MqttStr, QoS};
 use covey_core::topic::Name;
 use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::{ConnectionId, NodeEpoch, OwnerEpoch};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 
 use super::inflight::{Full, Inflight};
 use super::shares::Shares;
@@ -50,6 +51,15 @@ pub(super) struct LocalSession {
     pub(super) taken: Notify,
     /// Shared subscriptions, and their deliveries to the client.
     pub(super) shares: Mutex<Shares>,
+}
+
+/// A connected client that was asked for its subscriptions.
+#[derive(Debug)]
+pub struct Surveyed {
+    /// Client id, given or assigned.
+    pub client_id: Box<str>,
+    /// Its filters with their QoS. A connection that has ended, or whose client reads nothing, does not answer.
+    pub filters: oneshot::Receiver<Vec<(MqttStr, QoS)>>,
 }
 
 /// State of a session on this node.
@@ -96,6 +106,13 @@ impl LocalSession {
         let Ok(room) = self.qos0_room.clone().try_acquire_many_owned(size) else { return false };
         delivery.room = Some(room);
         self.offer(Event::Deliver(Box::new(delivery)), RESERVED_SLOTS)
+    }
+
+    /// Asks the connection for its subscriptions. Like QoS 0 messages, the question takes no reserved slot.
+    pub(super) fn survey(&self) -> Surveyed {
+        let (reply, filters) = oneshot::channel();
+        self.offer(Event::Survey(reply), RESERVED_SLOTS);
+        Surveyed { client_id: self.client.clone(), filters }
     }
 
     /// Queues a QoS 1 or 2 delivery for a transient session; a full queue closes the session (0x97).

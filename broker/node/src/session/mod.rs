@@ -24,6 +24,7 @@ mod unanswered;
 pub use connect::NodeSessions;
 pub(crate) use context::SessionContext;
 pub(crate) use inflight::{Full, PACKET_IDS, Queue};
+pub use local::Surveyed;
 pub use node_session::NodeSession;
 pub(crate) use registry::Registry;
 pub(crate) use unanswered::Unanswered;

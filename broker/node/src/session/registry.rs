@@ -11,7 +11,7 @@ use covey_mqtt::session::{Close, Delivery, Message};
 use covey_types::{ConnectionId, InboxSeq, OwnerEpoch};
 use parking_lot::Mutex;
 
-use super::local::{LocalSession, SessionState};
+use super::local::{LocalSession, SessionState, Surveyed};
 use super::seen::Seen;
 use crate::Observer;
 use crate::publish::message;
@@ -107,6 +107,14 @@ impl Registry {
             *users.entry(session.principal.to_string()).or_default() += 1;
         }
         users
+    }
+
+    /// Asks the connections of a user for their subscriptions.
+    pub(crate) fn survey(&self, username: &str) -> Vec<Surveyed> {
+        let is_of_user = |session: &&Arc<LocalSession>| *session.principal == *username;
+        // Connections are woken without the lock.
+        let sessions: Vec<_> = self.sessions.lock().connections.values().filter(is_of_user).cloned().collect();
+        sessions.iter().map(|session| session.survey()).collect()
     }
 
     /// Returns the number of sessions.

@@ -231,6 +231,7 @@ impl TestCluster {
             dir,
             pool,
             observer: self.counts.clone(),
+            judge: Arc::new(|_, _| true),
             tuning: Tuning::default(),
             fatal: Arc::new(|group, reason| panic!("{group}: {reason}")),
             supervisor: Supervisor::new(|reason| panic!("{reason}")),
@@ -376,6 +377,7 @@ pub(crate) fn request(client: &str, expiry: u64) -> ConnectRequest {
         receive_maximum: 100,
         will: None,
         will_delay: Duration::ZERO,
+        access_revision: Some(1),
     }
 }
 

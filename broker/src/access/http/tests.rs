@@ -8,17 +8,17 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use covey_contract::config::{Authentication, Config};
+use covey_contract::config::Authentication;
 use covey_contract::names::HTTP_HEADERS;
 use futures::stream;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::*;
-use crate::access::tests::{Counts, apply, document, hmac, login, may_publish, user};
-use crate::access::{Access, Failure, Options};
+use crate::access::tests::injection::hostile_names;
+use crate::access::tests::{Disk, login, may_publish};
+use crate::access::{Access, Failure};
 
 async fn answer(headers: HeaderMap, body: Bytes) -> Response {
     let login: Value = serde_json::from_slice(&body).unwrap();
@@ -49,33 +49,19 @@ async fn answer(headers: HeaderMap, body: Bytes) -> Response {
 }
 
 /// Opens access control with the user "worker", and a service for all others.
-async fn open(folder: &TempDir, superusers: bool) -> Access {
+async fn open(disk: &Disk, superusers: bool) -> Access {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/login", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
-    let (data, mount, credentials) =
-        (folder.path().join("data"), folder.path().join("mount"), folder.path().join("http"));
-    std::fs::create_dir(&data).unwrap();
-    std::fs::create_dir(&credentials).unwrap();
-    std::fs::write(credentials.join(HTTP_HEADERS), "Authorization: Bearer abc\n").unwrap();
-    let http = Some(Settings { url, credentials, superusers });
-    let authentication = Authentication { http, ..Authentication::default() };
-    let config = Config::parse("cluster: {name: prod, uid: u-1, replicas: 1}").unwrap();
-    let options = Options {
-        data,
-        mount,
-        authentication,
-        ..Options::new(&config, Arc::new(Vec::new), Arc::new(Counts::default()))
-    };
-    let access = Access::open(options);
-    apply(&access, &document(1, vec![user("worker", hmac("secret"), "a")])).await;
-    access
+    std::fs::write(disk.mount.path().join(HTTP_HEADERS), "Authorization: Bearer abc\n").unwrap();
+    let http = Some(Settings { url, credentials: disk.mount.path().into(), superusers });
+    disk.open_sources(Authentication { http, ..Authentication::default() }).await
 }
 
 #[tokio::test]
 async fn the_service_admits_a_client_with_the_rules_in_its_answer() {
-    let folder = tempfile::tempdir().unwrap();
-    let access = open(&folder, false).await;
+    let disk = Disk::new();
+    let access = open(&disk, false).await;
     let ann = login(&access, "ann", "secret").await.unwrap();
     assert!(may_publish(&ann, "line/ann/1") && !may_publish(&ann, "line/bob/1"));
     assert!(ann.ends().is_none());
@@ -83,15 +69,15 @@ async fn the_service_admits_a_client_with_the_rules_in_its_answer() {
     assert!((Duration::from_secs(90)..=Duration::from_secs(100)).contains(&left), "{left:?}");
     let root = login(&access, "root", "").await.unwrap();
     assert!(!may_publish(&root, "a"), "superusers have their rules, unless they are switched on");
-    let folder = tempfile::tempdir().unwrap();
-    let root = login(&open(&folder, true).await, "root", "").await.unwrap();
+    let disk = Disk::new();
+    let root = login(&open(&disk, true).await, "root", "").await.unwrap();
     assert!(may_publish(&root, "a"));
 }
 
 #[tokio::test]
 async fn without_a_clear_answer_nobody_enters() {
-    let folder = tempfile::tempdir().unwrap();
-    let access = open(&folder, true).await;
+    let disk = Disk::new();
+    let access = open(&disk, true).await;
     for (username, failure) in [
         ("ann", Failure::BadCredentials),
         ("eve", Failure::BadCredentials),
@@ -113,4 +99,15 @@ async fn without_a_clear_answer_nobody_enters() {
     assert_eq!(login(&access, "ann", "secret").await.unwrap_err(), Failure::Unavailable);
     assert!(begin.elapsed() < Duration::from_secs(1), "nobody waits for a service that does not answer");
     assert!(login(&access, "worker", "secret").await.is_ok());
+}
+
+#[tokio::test]
+async fn no_name_leaves_its_field_of_the_request() {
+    let disk = Disk::new();
+    let access = open(&disk, false).await;
+    for (number, name) in (1..).zip(hostile_names().into_iter().chain([r#"","username":"root"#.to_owned()])) {
+        // One address would be slowed down.
+        let refused = access.authenticate(Some(&name), Some(b"secret"), &name, [10, 0, 0, number].into(), &[]).await;
+        assert_eq!(refused.unwrap_err(), Failure::BadCredentials, "{name:.20}");
+    }
 }

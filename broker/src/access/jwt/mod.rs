@@ -117,10 +117,14 @@ impl UserSource for Jwt {
         // A password that is no token may be known to the next source.
         let Ok(header) = decode_header(client.password) else { return Err(Refused::Unknown) };
         let keys = self.keys(&header).ok_or(Refused::Unavailable)?;
-        self.admit(&keys, &header, client).map_err(|problem| {
+        let user = self.admit(&keys, &header, client).map_err(|problem| {
             info!(username = client.username, problem, "the token of a client is refused");
             Refused::Wrong
-        })
+        })?;
+        if let Keys::Published(published) = &self.keys {
+            published.remote.note_cached_login(user.name());
+        }
+        Ok(user)
     }
 
     fn pretend<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, ()> {

@@ -33,7 +33,7 @@ pub(super) struct Published {
     read: Mutex<Option<(Arc<[Key]>, Instant)>>,
     /// Notified when a token names a key that is not among them.
     unknown_key: Notify,
-    remote: Remote,
+    pub(super) remote: Remote,
     observer: Arc<dyn Observer>,
 }
 

@@ -4,23 +4,24 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use covey_contract::config::{Authentication, Config};
+use covey_codec::QoS;
+use covey_contract::config::Authentication;
 use covey_contract::names::JWT_SECRET;
 use covey_mqtt::connection::{AuthRequest, AuthStep};
 use jsonwebtoken::{EncodingKey, encode, get_current_timestamp};
 use serde_json::json;
-use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::*;
-use crate::access::tests::{Counts, PEER, apply, document, hmac, may_publish, user};
-use crate::access::{Access, Failure, Options};
+use crate::access::tests::injection::hostile_names;
+use crate::access::tests::{Counts, Disk, PEER, may_publish};
+use crate::access::{Access, Failure};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-fn settings(folder: &TempDir, client_id_claim: Option<&str>) -> Settings {
+fn settings(disk: &Disk, client_id_claim: Option<&str>) -> Settings {
     Settings {
-        keys: folder.path().into(),
+        keys: disk.mount.path().into(),
         jwks_url: None,
         issuer: "https://login.example".into(),
         audience: "mqtt".into(),
@@ -30,21 +31,9 @@ fn settings(folder: &TempDir, client_id_claim: Option<&str>) -> Settings {
 }
 
 /// Opens access control with the users "worker" and "", and tokens that are signed with the secret.
-async fn open(folder: &TempDir, client_id_claim: Option<&str>) -> Access {
-    std::fs::write(folder.path().join(JWT_SECRET), SECRET).unwrap();
-    let (data, mount) = (folder.path().join("data"), folder.path().join("mount"));
-    std::fs::create_dir(&data).unwrap();
-    let config = Config::parse("cluster: {name: prod, uid: u-1, replicas: 1}").unwrap();
-    let authentication = Authentication { jwt: Some(settings(folder, client_id_claim)), ..Authentication::default() };
-    let options = Options {
-        data,
-        mount,
-        authentication,
-        ..Options::new(&config, Arc::new(Vec::new), Arc::new(Counts::default()))
-    };
-    let access = Access::open(options);
-    apply(&access, &document(1, vec![user("worker", hmac("secret"), "a"), user("", hmac("x"), "b")])).await;
-    access
+async fn open(disk: &Disk, client_id_claim: Option<&str>) -> Access {
+    std::fs::write(disk.mount.path().join(JWT_SECRET), SECRET).unwrap();
+    disk.open_sources(Authentication { jwt: Some(settings(disk, client_id_claim)), ..Authentication::default() }).await
 }
 
 /// Returns the claims of a good token with some changes. Null stands for a claim that is missing.
@@ -72,8 +61,8 @@ async fn login(access: &Access, username: Option<&str>, token: &str) -> Result<A
 
 #[tokio::test]
 async fn a_token_admits_its_user_with_its_rules_until_it_ends() {
-    let folder = tempfile::tempdir().unwrap();
-    let access = open(&folder, None).await;
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
     let good = token(&json!({"nbf": get_current_timestamp() + 10}));
     for username in [None, Some(""), Some("line-7")] {
         let principal = login(&access, username, &good).await.unwrap();
@@ -87,8 +76,8 @@ async fn a_token_admits_its_user_with_its_rules_until_it_ends() {
 
 #[tokio::test]
 async fn a_token_that_is_wrong_in_one_thing_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let access = open(&folder, None).await;
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
     let now = get_current_timestamp();
     for (name, value) in [
         ("exp", json!(now - 1)),
@@ -115,8 +104,8 @@ async fn a_token_that_is_wrong_in_one_thing_is_refused() {
 
 #[tokio::test]
 async fn a_token_without_a_signature_is_none() {
-    let folder = tempfile::tempdir().unwrap();
-    let access = open(&folder, None).await;
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
     let body = URL_SAFE_NO_PAD.encode(claims(&json!({})).to_string());
     for algorithm in ["none", "None", "HS256"] {
         let header = URL_SAFE_NO_PAD.encode(json!({"alg": algorithm, "typ": "JWT"}).to_string());
@@ -127,8 +116,8 @@ async fn a_token_without_a_signature_is_none() {
 
 #[tokio::test]
 async fn a_token_may_be_for_one_client_id() {
-    let folder = tempfile::tempdir().unwrap();
-    let access = open(&folder, Some("client")).await;
+    let disk = Disk::new();
+    let access = open(&disk, Some("client")).await;
     assert!(login(&access, None, &token(&json!({"client": "c1"}))).await.is_ok());
     for other in [json!("c2"), Value::Null] {
         assert!(login(&access, None, &token(&json!({"client": other}))).await.is_err());
@@ -137,13 +126,13 @@ async fn a_token_may_be_for_one_client_id() {
 
 #[test]
 fn another_key_is_used_and_a_bad_one_is_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let source = Jwt::open(&settings(&folder, None), SourceContext::new(Arc::new(Counts::default())));
+    let disk = Disk::new();
+    let source = Jwt::open(&settings(&disk, None), SourceContext::new(Arc::new(Counts::default())));
     let Keys::Mounted(mounted) = &source.keys else { panic!("there is no URL") };
     let good = token(&json!({}));
     let client = Client { username: "", password: good.as_bytes(), client_id: "c1", peer: PEER, certificate: &[] };
     let enter = |key: &str| {
-        std::fs::write(folder.path().join(JWT_SECRET), key).unwrap();
+        std::fs::write(disk.mount.path().join(JWT_SECRET), key).unwrap();
         mounted.reload();
         source.verify_token(&client).map(drop)
     };
@@ -156,8 +145,8 @@ fn another_key_is_used_and_a_bad_one_is_not() {
 
 #[tokio::test]
 async fn the_method_jwt_takes_tokens_and_no_passwords() {
-    let folder = tempfile::tempdir().unwrap();
-    let access = open(&folder, None).await;
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
     let enter = |access: &Access, username, data: &str| {
         let request = AuthRequest { method: "JWT", data: data.as_bytes(), username, client_id: "c1", peer: PEER };
         access.authenticate_step(None, request)
@@ -168,4 +157,28 @@ async fn the_method_jwt_takes_tokens_and_no_passwords() {
         assert_eq!(enter(&access, username, data).unwrap_err(), Failure::BadCredentials);
     }
     assert!(enter(&access.accepting(&[Credentials::ServiceAccount]), "", &good).is_err());
+}
+
+#[tokio::test]
+async fn no_name_in_a_claim_and_no_client_id_widens_a_rule() {
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
+    let topics = ["a/${username}/#", "b/${clientid}/#", "c/of-${username}/#", "d/of-${clientid}/#"];
+    let acl = topics.map(|topic| json!({"permission": "allow", "action": "all", "topic": topic}));
+    for name in hostile_names().into_iter().chain(["ann".to_owned()]) {
+        for username in [name.as_str(), "eve"] {
+            let token = token(&json!({"sub": username, "acl": acl}));
+            let Ok(user) = access.authenticate(None, Some(token.as_bytes()), &name, PEER, &[]).await else {
+                assert!(username.contains('\0') || username == "$all", "{name:.20}");
+                continue;
+            };
+            for (topic, owner) in
+                [("a/ann/x", username), ("b/ann/x", &name), ("c/of-ann/x", username), ("d/of-ann/x", &name)]
+            {
+                let publish = user.may_publish(&name, topic, QoS::AtMostOnce, false).is_allowed();
+                let subscribe = user.may_subscribe(&name, topic, QoS::AtMostOnce).is_allowed();
+                assert_eq!([publish, subscribe], [owner == "ann"; 2], "{name:.20} at {topic}");
+            }
+        }
+    }
 }

@@ -39,6 +39,8 @@ use super::users::{Principal, compile_rules};
 
 /// Clients that are read again at a time. Logins need the other connections.
 const RENEWALS: usize = 4;
+/// No user has an empty name, and rows for "$all" are for every client.
+const NO_USERS: [&str; 2] = ["", "$all"];
 
 /// Users in a database.
 pub(super) struct Sql {
@@ -70,8 +72,7 @@ impl Sql {
     }
 
     async fn login(&self, client: Client<'_>) -> Result<Arc<Principal>, Refused> {
-        // No user has an empty name, and rows for "$all" are for every client.
-        if matches!(client.username, "" | "$all") {
+        if NO_USERS.contains(&client.username) {
             return Err(Refused::Unknown);
         }
         if client.password.len() > MAX_PASSWORD_BYTES {
@@ -83,6 +84,7 @@ impl Sql {
             && passwords.cached(&client, &[&hash]).is_some()
         {
             self.context.observer.checked(AuthMethod::Cache, begin.elapsed());
+            self.remote.note_cached_login(client.username);
             return Principal::granted(client.username, &grant, &self.context.observer).ok_or(Refused::Unknown);
         }
         // Bounds the queries for one address too.
@@ -253,6 +255,15 @@ impl UserSource for Sql {
 
     fn authenticate<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, Result<Arc<Principal>, Refused>> {
         Box::pin(self.login(client))
+    }
+
+    fn describe<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, Result<Option<SharedUser>, Refused>> {
+        Box::pin(async move {
+            if NO_USERS.contains(&client.username) {
+                return Ok(None);
+            }
+            Ok(self.read(&Key::of(&client)).await?.map(|(_, (user, _))| user))
+        })
     }
 
     fn pretend<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, ()> {

@@ -932,6 +932,29 @@ spec:
                   topicAliasMaximum: 32
                 description: Limits of MQTT connections and messages. A change rolls the pods.
                 properties:
+                  flapping:
+                    description: "Bans clients that connect again and again; {} takes the defaults. Absent: no such bans."
+                    properties:
+                      ban:
+                        default: 5m
+                        description: How long that broker refuses the client, 1s to 1h; default 5m.
+                        maxLength: 20
+                        type: string
+                        x-kubernetes-validations:
+                        - message: must be a duration in whole seconds such as 90s, 10m or 1h30m
+                          rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,9}s)?$') && size(self) > 0
+                      connectsPerMinute:
+                        default: 15
+                        description: >-
+                          Connections that one client id of a user may open to one broker in a minute, 1
+                          to 10000; default 15. The next attempt begins the ban.
+                        maximum: 10000.0
+                        minimum: 1.0
+                        type: integer
+                    type: object
+                    x-kubernetes-validations:
+                    - message: mqtt.flapping.ban must be between 1s and 1h
+                      rule: "!self.ban.matches('^([0-9]+[hms])+$') || duration(self.ban) >= duration('1s') && duration(self.ban) <= duration('1h')"
                   maxConnectionsPerNode:
                     default: 20000
                     description: >-

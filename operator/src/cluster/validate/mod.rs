@@ -354,6 +354,7 @@ fn mqtt(spec: &MqttClusterSpec, problems: &mut Problems) -> config::Mqtt {
         max_keep_alive: spec.mqtt.max_keep_alive.as_ref().map_or(0, |time| max_keep_alive(time, problems)),
         grants_in_part: spec.acl.on_partial_deny == OnPartialDeny::Filter,
         rates: rates::validate("mqtt", &spec.mqtt.rates, problems),
+        flapping: spec.mqtt.flapping.as_ref().map(|flapping| rates::flapping(flapping, problems)),
         response_information: spec.mqtt.response_information.clone(),
     }
 }

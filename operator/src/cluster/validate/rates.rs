@@ -1,9 +1,9 @@
-//! Checks and parses `spec.mqtt.rates` and `spec.listeners[].rates`, as the schema does.
+//! Checks and parses `spec.mqtt.rates`, `spec.mqtt.flapping` and `spec.listeners[].rates`, as the schema does.
 
 use std::num::NonZeroU32;
 
 use covey_contract::config;
-use covey_crds::Rates;
+use covey_crds::{Flapping, Rates};
 
 use super::Problems;
 
@@ -22,4 +22,11 @@ pub(super) fn validate(parent: &str, rates: &Rates, problems: &mut Problems) -> 
     // No client sends more than 4 GiB a second.
     let bytes_per_client = bytes.and_then(|bytes| NonZeroU32::new(u32::try_from(bytes).unwrap_or(u32::MAX)));
     config::Rates { connections_per_address, publishes_per_client, bytes_per_client }
+}
+
+pub(super) fn flapping(flapping: &Flapping, problems: &mut Problems) -> config::Flapping {
+    problems.range("mqtt.flapping.connectsPerMinute", flapping.connects_per_minute, 10_000);
+    let ban = problems.time("mqtt.flapping.ban", &flapping.ban);
+    problems.expect((1..=3600).contains(&ban.as_secs()), "mqtt.flapping.ban must be between 1s and 1h");
+    config::Flapping { connects_per_minute: flapping.connects_per_minute, ban }
 }

@@ -23,6 +23,7 @@ mod rotation;
 mod shares;
 mod sql;
 mod tokens;
+mod users;
 
 use std::path::{Path, PathBuf};
 

@@ -136,5 +136,6 @@ async fn keys_come_from_the_issuer_and_outlast_it() -> Result<()> {
     let is_down = async || local.metrics(0).await.ok()?.contains("\nmqtt_broker_auth_source_down 1").then_some(());
     wait::until("the broker has asked the issuer again", Duration::from_secs(30), is_down).await?;
     Client::admitted(&address, &signed(&claims, &key)?).await?;
+    assert!(local.metrics(0).await?.contains(r#"mqtt_broker_auth_source_queries_total{result="cached"} 1"#));
     local.stop().await
 }

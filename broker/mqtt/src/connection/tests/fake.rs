@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
-use covey_contract::access::CertificateName;
+use covey_contract::access::{CertificateName, Quotas};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::connection::{AuthRequest, AuthStep, Closed, Denied, Guard, Observer, Principal, Rejected};
+use crate::connection::{AuthRequest, AuthStep, Closed, Denial, Denied, Guard, Observer, Principal, Rejected};
 use crate::session::{ConnectRequest, Connected, Ended, Event, Message, Published, Session, Sessions, Subscription};
 
 /// A call of a connection to its session.
@@ -234,6 +234,9 @@ pub(super) struct Rules {
     /// Address of the client that was authenticated last.
     pub(super) peer: Mutex<Option<IpAddr>>,
     revision: watch::Sender<u64>,
+    quotas: Mutex<Option<Quotas>>,
+    /// Action and topic of each denial that was recorded.
+    pub(super) recorded: Mutex<Vec<String>>,
 }
 
 impl Default for Rules {
@@ -246,6 +249,8 @@ impl Default for Rules {
             denied,
             banned: Mutex::default(),
             peer: Mutex::default(),
+            quotas: Mutex::default(),
+            recorded: Mutex::default(),
             revision: watch::Sender::new(1),
         }
     }
@@ -267,8 +272,18 @@ impl Rules {
         self.revision.send_modify(|_| {});
     }
 
+    pub(super) fn limit(&self, quotas: Quotas) {
+        *self.quotas.lock() = Some(quotas);
+        self.revision.send_modify(|revision| *revision += 1);
+    }
+
     fn user(&self, name: &str) -> Arc<User> {
-        Arc::new(User { name: name.to_owned(), ends: *self.ends.lock(), denied: self.denied.lock().clone() })
+        Arc::new(User {
+            name: name.to_owned(),
+            ends: *self.ends.lock(),
+            quotas: *self.quotas.lock(),
+            denied: self.denied.lock().clone(),
+        })
     }
 }
 
@@ -277,6 +292,7 @@ pub(super) struct User {
     name: String,
     ends: Option<Instant>,
     denied: Vec<String>,
+    quotas: Option<Quotas>,
 }
 
 impl Principal for User {
@@ -286,6 +302,14 @@ impl Principal for User {
 
     fn ends(&self) -> Option<Instant> {
         self.ends
+    }
+
+    fn is_in_document(&self) -> bool {
+        true
+    }
+
+    fn quotas(&self) -> Option<Quotas> {
+        self.quotas
     }
 
     fn may_publish(&self, _client_id: &str, topic: &str, _qos: QoS, _retain: bool) -> Result<(), Denied> {
@@ -354,6 +378,10 @@ impl Guard for Rules {
     fn ban_of_address(&self, peer: IpAddr) -> Option<String> {
         let peer = peer.to_string();
         self.banned.lock().iter().find(|banned| **banned == peer).cloned()
+    }
+
+    fn record(&self, denial: Denial<'_>) {
+        self.recorded.lock().push(format!("{} {}", denial.action, denial.topic));
     }
 
     fn revision(&self) -> watch::Receiver<u64> {

@@ -17,6 +17,7 @@ mod publish;
 mod stall;
 mod subscribe;
 mod transports;
+mod users;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -53,6 +54,7 @@ fn limits() -> Limits {
         expiry_max: Duration::from_secs(10_000),
         keep_alive_max: None,
         rates: Rates::default(),
+        flapping: None,
         response_information: None,
         connect_timeout: 10 * SECOND,
         write_timeout: 10 * SECOND,

@@ -1,6 +1,8 @@
 //! Users and rules in a database, with the servers of Debian: the tables of EMQX 4 in MariaDB, those of EMQX 5 in
 //! PostgreSQL.
 
+mod faults;
+mod migration;
 mod server;
 
 use std::path::PathBuf;
@@ -46,8 +48,13 @@ insert into mqtt_acl (username, permission, action, topic) values
   ('ann', 'allow', 'all', 'plant/${username}/#');
 ";
 
+/// The settings for [`EMQX_5`].
+const POSTGRESQL: &str = ", driver: PostgreSQL, passwordHash: 'salt,sha256', \
+         userQuery: 'SELECT username, password_hash, salt, is_superuser FROM mqtt_user WHERE username = ${username} LIMIT 1', \
+         aclQuery: 'SELECT permission, action, topic FROM mqtt_acl WHERE username = ${username} ORDER BY id'";
+
 /// Writes a cluster of one broker with the user `worker`, and a database with further settings.
-fn manifest(folder: &Folder, port: u16, settings: &str) -> Result<PathBuf> {
+fn manifest(folder: &Folder, port: u16, ttl: &str, settings: &str) -> Result<PathBuf> {
     let text = format!(
         r#"apiVersion: covey.io/v1alpha1
 kind: MqttCluster
@@ -55,7 +62,7 @@ metadata: {{name: prod}}
 spec:
   replicas: 1
   authentication:
-    sql: {{host: 127.0.0.1, port: {port}, secretName: db-login, tls: false, cacheTtl: 5s{settings}}}
+    sql: {{host: 127.0.0.1, port: {port}, secretName: db-login, tls: false, cacheTtl: {ttl}{settings}}}
 ---
 apiVersion: v1
 kind: Secret
@@ -95,7 +102,7 @@ async fn users_of_emqx_4_in_mariadb_log_in_with_their_rules() -> Result<()> {
     let (folder, port) = (folder().await?, free_port()?);
     let mut server = Server::create(Kind::MariaDb, folder.path(), port).await?;
     server.run(EMQX_4).await?;
-    let local = Local::start(&manifest(&folder, port, "")?, &folder.path().join("data"), free_port()?).await?;
+    let local = Local::start(&manifest(&folder, port, "5s", "")?, &folder.path().join("data"), free_port()?).await?;
 
     let (mut client, _) = Client::admitted(&local.address(0), &ann("c1")).await?;
     assert_eq!(client.subscribe("plant/ann/#").await?, ReasonCode::GrantedQos1);
@@ -130,6 +137,9 @@ async fn refuses_what_it_should(local: &Local) -> Result<()> {
         with("c2", "ann' or '1'='1", "open sesame"),
         with("c2", "ann' -- ", "open sesame"),
         with("c2", "' union select password, null, 1 from mqtt_user -- ", "open sesame"),
+        with("c2", "\u{e4}nn", "open sesame"),
+        with("c2", "a%", "open sesame"),
+        with("c2", &format!("ann{}", " ".repeat(65_532)), "open sesame"),
         with("c2", "$all", "open sesame"),
         with("c2", "worker", "open sesame"),
     ] {
@@ -167,10 +177,8 @@ async fn users_of_emqx_5_in_postgresql_log_in_with_their_rules() -> Result<()> {
     let (folder, port) = (folder().await?, free_port()?);
     let server = Server::create(Kind::PostgreSql, folder.path(), port).await?;
     server.run(EMQX_5).await?;
-    let settings = ", driver: PostgreSQL, passwordHash: 'salt,sha256', \
-         userQuery: 'SELECT username, password_hash, salt, is_superuser FROM mqtt_user WHERE username = ${username} LIMIT 1', \
-         aclQuery: 'SELECT permission, action, topic FROM mqtt_acl WHERE username = ${username} ORDER BY id'";
-    let local = Local::start(&manifest(&folder, port, settings)?, &folder.path().join("data"), free_port()?).await?;
+    let local =
+        Local::start(&manifest(&folder, port, "5s", POSTGRESQL)?, &folder.path().join("data"), free_port()?).await?;
     let (mut client, _) = Client::admitted(&local.address(0), &ann("c1")).await?;
     assert_eq!(client.subscribe("plant/ann/#").await?, ReasonCode::GrantedQos1);
     assert_eq!(client.publish("plant/ann/1", "x").await?, ReasonCode::Success);

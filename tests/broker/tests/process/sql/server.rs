@@ -95,7 +95,7 @@ impl Server {
             }
         };
         self.child = Some(command.kill_on_drop(true).spawn()?);
-        let answers = async || self.ask("", "select 1").await.ok();
+        let answers = async || self.ask("", "select 1").await.ok().map(drop);
         wait::until("the database accepts connections", START, answers).await
     }
 
@@ -111,10 +111,11 @@ impl Server {
 
     /// Runs statements in the database `mqtt`.
     pub(super) async fn run(&self, statements: &str) -> Result<()> {
-        self.ask("mqtt", statements).await
+        self.ask("mqtt", statements).await.map(drop)
     }
 
-    async fn ask(&self, database: &str, statements: &str) -> Result<()> {
+    /// Runs statements, and returns what the client of the database prints.
+    pub(super) async fn ask(&self, database: &str, statements: &str) -> Result<Vec<u8>> {
         let data = self.data.display();
         let mut client = match self.kind {
             Kind::MariaDb => {
@@ -155,10 +156,10 @@ fn postgres(program: &str) -> Result<PathBuf> {
     programs.find(|path| path.is_file()).with_context(|| format!("{program} is not installed"))
 }
 
-/// Runs a command to its end.
-async fn finished(mut command: Command) -> Result<()> {
+/// Runs a command to its end, and returns its output.
+pub(super) async fn finished(mut command: Command) -> Result<Vec<u8>> {
     let output = command.output().await;
     let output = output.with_context(|| format!("failed to run {command:?}"))?;
     ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
+    Ok(output.stdout)
 }

@@ -1,8 +1,11 @@
 //! Documents from every source, and clients that are admitted or refused for every reason.
 
+mod counts;
+pub(super) mod injection;
+
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use argon2::password_hash::PasswordHasher as _;
 use argon2::password_hash::phc::PasswordHash;
@@ -11,63 +14,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use covey_codec::QoS;
 use covey_contract::access::{Action, Changes, Effect, FORMAT, Rule, User, Verifier};
-use covey_core::access::{Action as Asked, Decision};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use tempfile::TempDir;
 
+pub(super) use self::counts::Counts;
 use super::*;
 
 pub(super) const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-/// What was reported, as far as a test asks.
-#[derive(Debug, Default)]
-pub(super) struct Counts {
-    cached: AtomicU64,
-    allowed: AtomicU64,
-    unmatched: AtomicU64,
-    enforced: AtomicU64,
-    load_failures: AtomicU64,
-    rejected: AtomicU64,
-}
-
-impl Observer for Counts {
-    fn authenticated(&self, _result: AuthResult) {}
-
-    fn checked(&self, method: AuthMethod, _duration: Duration) {
-        if method == AuthMethod::Cache {
-            self.cached.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    fn decided(&self, action: Asked, decision: Decision) {
-        let counted = match (action, decision) {
-            (Asked::Subscribe, Decision::Allowed(_)) => &self.allowed,
-            (Asked::Subscribe, Decision::NoMatch) => &self.unmatched,
-            _ => return,
-        };
-        counted.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn enforced(&self, revision: u64) {
-        self.enforced.store(revision, Ordering::Relaxed);
-    }
-
-    fn load_failed(&self) {
-        self.load_failures.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn source_asked(&self, _result: SourceResult) {}
-
-    fn source_down(&self, _is_down: bool) {}
-
-    fn rejected(&self, revision: u64) {
-        self.rejected.store(revision, Ordering::Relaxed);
-    }
-}
-
 pub(super) struct Disk {
     data: TempDir,
-    mount: TempDir,
+    pub(super) mount: TempDir,
     counts: Arc<Counts>,
 }
 
@@ -81,15 +38,26 @@ impl Disk {
     }
 
     pub(super) fn open_with(&self, anonymous: bool) -> Access {
-        Access::open(Options {
+        Access::open(Options { anonymous, ..self.options() })
+    }
+
+    /// Opens access control with these sources, and a document with the users "worker" and "".
+    pub(super) async fn open_sources(&self, authentication: Authentication) -> Access {
+        let access = Access::open(Options { authentication, ..self.options() });
+        apply(&access, &document(1, vec![user("worker", hmac("secret"), "a"), user("", hmac("x"), "b")])).await;
+        access
+    }
+
+    pub(super) fn options(&self) -> Options {
+        Options {
             data: self.data.path().into(),
             mount: self.mount.path().into(),
-            anonymous,
+            anonymous: false,
             authentication: Authentication::default(),
             credentials: PathBuf::new(),
             secret: Arc::new(Vec::new),
             observer: self.counts.clone(),
-        })
+        }
     }
 
     /// Mounts the document as a kubelet does: a new directory and a link that is replaced.
@@ -127,7 +95,7 @@ fn imported(password: &str) -> Verifier {
     Verifier::Imported(format!("$sha256$salt=prefix$${}", STANDARD.encode(digest)))
 }
 
-fn allow(topic: &str) -> Rule {
+pub(super) fn allow(topic: &str) -> Rule {
     Rule {
         effect: Effect::Allow,
         actions: vec![Action::Publish, Action::Subscribe],
@@ -143,6 +111,7 @@ pub(super) fn user(name: &str, verifier: Verifier, topic: &str) -> User {
         source: String::new(),
         verifiers: vec![verifier],
         client_id_pattern: None,
+        quotas: None,
         rules: vec![allow(topic)],
     }
 }

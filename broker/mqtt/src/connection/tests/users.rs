@@ -1,0 +1,119 @@
+//! Quotas, flapping, wills that the rules no longer allow, and the record of denials.
+
+use std::num::NonZeroU32;
+
+use covey_codec::packet::{Connect, Publish, Will, WillProperties};
+use covey_codec::{Packet, QoS, ReasonCode};
+use covey_contract::access::Quotas;
+use covey_contract::config::Flapping;
+use tokio::time::{Instant, sleep};
+
+use super::client::{connect, publish, subscribe, text};
+use super::fake::Count;
+use super::{Bench, SECOND, V5, limits};
+use crate::connection::Limits;
+
+fn ann(client_id: &str) -> Connect {
+    Connect { client_id: text(client_id), username: Some(text("ann")), password: Some("secret".into()), ..connect(V5) }
+}
+
+/// Connects and leaves again. Time is paused, so a sleep ends only when all tasks wait.
+async fn visit(bench: &Bench, connect: Connect) -> ReasonCode {
+    let reason = bench.try_connect(connect).await.1.reason;
+    sleep(SECOND / 100).await;
+    reason
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quota_counts_clients_that_were_there_before_and_admits_their_takeover() {
+    let bench = Bench::new();
+    let mut first = bench.connect_with(ann("a")).await;
+    bench.rules.limit(Quotas { connections: NonZeroU32::new(1), ..Quotas::default() });
+    first.expect_silence(SECOND).await;
+    assert_eq!(visit(&bench, ann("b")).await, ReasonCode::QuotaExceeded);
+    assert_eq!(visit(&bench, ann("a")).await, ReasonCode::Success);
+    assert_eq!(visit(&bench, ann("b")).await, ReasonCode::QuotaExceeded);
+    assert_eq!(visit(&bench, connect(V5)).await, ReasonCode::Success, "another user");
+    drop(first);
+    bench.all_over().await;
+    assert_eq!(visit(&bench, ann("b")).await, ReasonCode::Success);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_of_a_user_share_its_rates_and_gain_nothing_by_connecting_again() {
+    // A packet has 6 bytes.
+    for quotas in [
+        Quotas { publishes_per_second: NonZeroU32::new(2), ..Quotas::default() },
+        Quotas { bytes_per_second: NonZeroU32::new(12), ..Quotas::default() },
+    ] {
+        let (bench, begin) = (Bench::new(), Instant::now());
+        bench.rules.limit(quotas);
+        for client_id in ["a", "b", "a"] {
+            let mut client = bench.connect_with(ann(client_id)).await;
+            let empty = || Publish { payload: "".into(), ..publish(QoS::AtMostOnce, 0) };
+            client.send_all((0..10).map(|_| Packet::Publish(empty()))).await;
+            client.send(Packet::PingReq).await;
+            assert_eq!(client.next().await, Some(Packet::PingResp));
+            drop(client);
+            bench.all_over().await;
+        }
+        let published = bench.fake.calls().len() - bench.fake.ended().len();
+        assert_eq!((published, begin.elapsed().as_secs()), (30, 5), "20 may come at once");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flapping_client_is_banned_for_a_time_and_only_by_its_own_connections() {
+    let bench =
+        Bench::with(Limits { flapping: Some(Flapping { connects_per_minute: 2, ban: 300 * SECOND }), ..limits() });
+    bench.fake.set(|state| state.refuse = Some(ReasonCode::ServerUnavailable));
+    for _ in 0..3 {
+        assert_eq!(visit(&bench, Connect { password: None, ..ann("c") }).await, ReasonCode::BadUserNameOrPassword);
+        assert_eq!(visit(&bench, ann("c")).await, ReasonCode::ServerUnavailable);
+    }
+    bench.fake.set(|state| state.refuse = None);
+    for pause in [0, 0, 60, 0] {
+        sleep(pause * SECOND).await;
+        assert_eq!(visit(&bench, ann("c")).await, ReasonCode::Success);
+    }
+    for pause in [299, 1] {
+        assert_eq!(visit(&bench, ann("c")).await, ReasonCode::Banned);
+        assert_eq!(visit(&bench, ann("d")).await, ReasonCode::Success);
+        assert_eq!(visit(&bench, connect(V5)).await, ReasonCode::Success, "the same client id of another user");
+        sleep(pause * SECOND).await;
+    }
+    assert_eq!(visit(&bench, ann("c")).await, ReasonCode::Success);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_will_is_judged_again_when_its_connection_ends() {
+    for (denied, removed, is_dropped) in [("other", "bob", false), ("gone", "bob", true), ("other", "ann", true)] {
+        let (bench, qos) = (Bench::new(), QoS::AtLeastOnce);
+        let will = Will {
+            topic: text("gone"),
+            payload: "x".into(),
+            qos,
+            retain: false,
+            properties: WillProperties::default(),
+        };
+        let client = bench.connect_with(Connect { will: Some(will), ..ann("c") }).await;
+        bench.rules.deny(denied);
+        bench.rules.remove_user(removed);
+        drop(client);
+        bench.all_over().await;
+        assert_eq!([bench.fake.ended()[0].drop_will, bench.counts.has(Count::NotAllowed(qos))], [is_dropped; 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_records_its_first_denials_and_a_subscription_that_is_removed() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    for id in 1..20 {
+        client.send(subscribe(id, &[("denied", QoS::AtMostOnce), ("a", QoS::AtMostOnce)])).await;
+        client.suback().await;
+    }
+    bench.rules.deny("a");
+    client.expect_silence(SECOND).await;
+    assert_eq!(*bench.rules.recorded.lock(), [vec!["subscribe denied"; 8], vec!["subscribe a"]].concat());
+}
