@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use covey_contract::address::Block;
-use covey_contract::config::{Config, Listener};
+use covey_contract::config::{ClientAuth, Config, Listener};
 use covey_contract::proto::ListenerCertificate;
 use covey_mqtt::connection::ClientCount;
 use covey_mqtt::listener::{Certificate, Tickets, Transport};
@@ -40,7 +40,12 @@ impl ClientPort {
     /// for the cluster's own proxy if there is one.
     pub(crate) fn sockets(&self) -> Vec<(u16, Transport)> {
         let mut sockets = vec![(self.settings.port, self.transport(self.settings.proxies.clone()))];
-        sockets.extend(self.settings.proxy_port.map(|number| (number, self.transport(Block::ALL.to_vec()))));
+        let mut of_proxy = self.transport(Block::ALL.to_vec());
+        // Without TLS nobody would check the certificates of clients.
+        if self.settings.proxy_ends_tls && self.settings.client_auth == ClientAuth::None {
+            of_proxy.certificate = None;
+        }
+        sockets.extend(self.settings.proxy_port.map(|number| (number, of_proxy)));
         sockets
     }
 

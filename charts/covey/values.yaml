@@ -14,7 +14,7 @@ image:
   # sha256:…; used instead of the tag.
   digest: ""
   pullPolicy: IfNotPresent
-# Image of HAProxy for MqttClusters with `proxy`. It needs a shell and the stop signal SIGUSR1, as the official one has.
+# Image of HAProxy for MqttClusters with `proxy`. It needs sh, sed, cat, cksum, mv and sleep, as the official one has.
 proxyImage: haproxy:3.2
 # Pull secrets of the operator's pod. Brokers and HAProxy use Secrets of these names in their namespace, unless the MqttCluster names
 # others.

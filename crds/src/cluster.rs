@@ -72,6 +72,12 @@ use crate::value::{Percent, QUANTITY, Quantity, TIME, Time, at_least, between, f
      "message": "proxy needs networkPolicy.enabled: true: others that reach the brokers' ports for HAProxy could name any address as theirs"},
     {"rule": "!has(self.proxy) || self.listeners.all(a, a.port <= 55535 && a.name != 'proxy-metrics' && self.listeners.all(b, b.port != a.port + 10000))",
      "message": "with proxy, brokers also listen on the port of each listener plus 10000, which must be free and at most 65535, and no listener can be called proxy-metrics"},
+    {"rule": "!has(self.proxy) || !has(self.proxy.terminateTls) || self.proxy.terminateTls.all(name, self.listeners.exists(a, a.name == name && has(a.tls) && a.tls.clientAuth == 'None' && (!has(a.tls.additionalSecretNames) || size(a.tls.additionalSecretNames) == 0)))",
+     "message": "proxy.terminateTls must name listeners with tls, with one certificate, and without tls.clientAuth: brokers would not see the certificates of clients"},
+    {"rule": "!has(self.proxy) || !has(self.proxy.terminateTls) || self.listeners.all(a, !(a.name in self.proxy.terminateTls) || a.port <= 45535 && self.listeners.all(b, b.port != a.port + 20000))",
+     "message": "with proxy.terminateTls, brokers listen on the port of the listener plus 20000, which must be free and at most 65535"},
+    {"rule": "!has(self.proxy) || !has(self.proxy.stickyByClientId) || self.proxy.stickyByClientId.all(name, self.listeners.exists(a, a.name == name && (a.protocol == 'mqtt' || a.protocol == 'mqtts' && has(self.proxy.terminateTls) && name in self.proxy.terminateTls)))",
+     "message": "proxy.stickyByClientId must name listeners with the protocol mqtt, or with mqtts that are in proxy.terminateTls"},
 ])))]
 pub struct MqttClusterSpec {
     /// Number of nodes, 1 to 99; default 3. An even number gives one node more, unless allowEvenReplicas is true; 2 always gives 3. A cluster that has had 3 nodes keeps at least 3. Condition ScalingLimited says so. When the cluster shrinks, the nodes with the highest ordinals leave one at a time, after their sessions have moved.

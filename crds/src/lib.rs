@@ -40,7 +40,7 @@ pub use metadata::{Metadata, PodTemplate};
 pub use network::NetworkPolicy;
 pub use placement::{Placement, Spread, TaintEffect, Toleration, TolerationOperator};
 pub use pod::{Image, PullPolicy, ResourceLimits, ResourceList, Resources};
-pub use proxy::Proxy;
+pub use proxy::{Proxy, ProxyKind};
 pub use rates::{Flapping, Quotas, Rates};
 pub use review::{MqttAccessReview, MqttAccessReviewSpec, MqttAccessReviewStatus, ReviewedCluster};
 pub use rollout::{Day, Drain, Rollout, RolloutPolicy, Window};

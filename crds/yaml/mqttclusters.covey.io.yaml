@@ -1331,9 +1331,18 @@ spec:
                     - message: proxy.image must look like registry.example.org/haproxy:3.2, with tag or digest
                       rule: >-
                         self.matches('^([A-Za-z0-9][A-Za-z0-9.-]*(:[0-9]+)?/)?[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*(:[A-Za-z0-9_][A-Za-z0-9._-]*(@[a-z0-9]+:[0-9a-f]{32,})?|@[a-z0-9]+:[0-9a-f]{32,})$')
+                  kind:
+                    default: Deployment
+                    description: >-
+                      Deployment (the default), or DaemonSet for a pod on each machine that
+                      spec.placement permits. A change replaces all pods of HAProxy at once.
+                    enum:
+                    - Deployment
+                    - DaemonSet
+                    type: string
                   replicas:
                     default: 2
-                    description: Number of pods, 1 to 32; default 2.
+                    description: Number of pods of a Deployment, 1 to 32; default 2.
                     maximum: 32.0
                     minimum: 1.0
                     type: integer
@@ -1344,7 +1353,9 @@ spec:
                       requests:
                         cpu: 100m
                         memory: 256Mi
-                    description: CPU and memory of each pod. Each 32Ki of the memory limit permit one connection.
+                    description: >-
+                      CPU and memory of each pod. Each 32Ki of the memory limit permit one
+                      connection, each 96Ki with terminateTls.
                     properties:
                       limits:
                         default:
@@ -1404,6 +1415,24 @@ spec:
                       rule: "!has(self.limits.cpu) || !string(self.limits.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.limits.cpu)).compareTo(quantity('0')) > 0"
                     - message: resources.requests.cpu must be more than 0
                       rule: "!has(self.requests.cpu) || !string(self.requests.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.requests.cpu)).compareTo(quantity('0')) > 0"
+                  stickyByClientId:
+                    description: "Names of listeners on which a client id always gets the same broker while that is ready. Their protocol is mqtt, or mqtts with terminateTls. Default: the broker with the fewest connections. A change disconnects nobody."
+                    items:
+                      maxLength: 15
+                      minLength: 1
+                      type: string
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-list-type: set
+                  terminateTls:
+                    description: "Names of listeners whose TLS ends at HAProxy. From there to the brokers their traffic is not encrypted. They cannot have tls.clientAuth. Default: TLS passes through. A change rolls the pods."
+                    items:
+                      maxLength: 15
+                      minLength: 1
+                      type: string
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-list-type: set
                 type: object
               replicas:
                 default: 3
@@ -1930,6 +1959,16 @@ spec:
                 with proxy, brokers also listen on the port of each listener plus 10000, which
                 must be free and at most 65535, and no listener can be called proxy-metrics
               rule: "!has(self.proxy) || self.listeners.all(a, a.port <= 55535 && a.name != 'proxy-metrics' && self.listeners.all(b, b.port != a.port + 10000))"
+            - message: "proxy.terminateTls must name listeners with tls and without tls.clientAuth: brokers would not see the certificates of clients"
+              rule: "!has(self.proxy) || !has(self.proxy.terminateTls) || self.proxy.terminateTls.all(name, self.listeners.exists(a, a.name == name && has(a.tls) && a.tls.clientAuth == 'None'))"
+            - message: >-
+                with proxy.terminateTls, brokers listen on the port of the listener plus 20000,
+                which must be free and at most 65535
+              rule: "!has(self.proxy) || !has(self.proxy.terminateTls) || self.listeners.all(a, !(a.name in self.proxy.terminateTls) || a.port <= 45535 && self.listeners.all(b, b.port != a.port + 20000))"
+            - message: >-
+                proxy.stickyByClientId must name listeners with the protocol mqtt, or with
+                mqtts that are in proxy.terminateTls
+              rule: "!has(self.proxy) || !has(self.proxy.stickyByClientId) || self.proxy.stickyByClientId.all(name, self.listeners.exists(a, a.name == name && (a.protocol == 'mqtt' || a.protocol == 'mqtts' && has(self.proxy.terminateTls) && name in self.proxy.terminateTls)))"
           status:
             description: Observed state of the cluster.
             properties:

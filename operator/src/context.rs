@@ -116,8 +116,8 @@ pub struct Memory {
     pub(crate) configs_in_use: Option<BTreeSet<String>>,
     /// Services of the cluster when others were last deleted. Absent before the first deletion.
     pub(crate) services: Option<BTreeSet<String>>,
-    /// Whether HAProxy was deleted since the cluster last had it.
-    pub(crate) proxy_deleted: bool,
+    /// What ran HAProxy when its other objects were last deleted. Absent before the first deletion.
+    pub(crate) proxy: Option<crate::cluster::surplus::ProxyWorkload>,
     /// Whether the API server would admit a pod of the new template.
     pub(crate) trial: Option<Trial>,
     /// The size of volumes that the API server has refused last.

@@ -21,7 +21,7 @@ hold for both, so none of them may be about objects without a namespace. */ -}}
   resources: [mqttclusters/finalizers, mqttusers/finalizers]
   verbs: [update]
 - apiGroups: [apps]
-  resources: [deployments, statefulsets]
+  resources: [daemonsets, deployments, statefulsets]
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [services]

@@ -30,9 +30,11 @@ use super::directory::{self, Directory, State};
 use super::identity;
 use super::output::{self, BrokerReport, ClusterReport};
 use super::ports;
-use super::process::{Plan, Process};
+use super::process::{Plan, Process, Program};
+use super::proxy::Proxy;
 use super::record;
 use super::users::{self, User};
+use super::wanted::{Entrance, validated};
 use crate::manifest::{Key, Manifests};
 
 /// Timeout of a status request.
@@ -81,8 +83,7 @@ struct Broker {
 pub(super) struct Cluster {
     /// Directory of the cluster.
     folder: PathBuf,
-    /// First client port of the program (`--port`).
-    port: u16,
+    entrance: Entrance,
     /// Desired state, from the manifest.
     wanted: ValidatedCluster,
     /// Users with their passwords.
@@ -95,6 +96,8 @@ pub(super) struct Cluster {
     credentials: Credentials,
     /// Brokers by ordinal.
     brokers: Vec<Broker>,
+    /// HAProxy, with `--proxy`.
+    proxy: Option<Proxy>,
     /// Access document on disk.
     document: Option<Document>,
     /// Message that was last logged, so that it is logged once.
@@ -109,7 +112,7 @@ impl Cluster {
         key: &Key,
         manifests: &Manifests,
         manifest: &MqttCluster,
-        port: u16,
+        entrance: Entrance,
         shutdown: CancellationToken,
     ) -> Result<Self, Error> {
         let folder = directory.cluster(&key.0, &key.1);
@@ -123,33 +126,35 @@ impl Cluster {
         let others: Vec<u16> =
             placed.iter().filter(|other| other.uid != state.uid).map(|other| other.inner_port).collect();
         state.inner_port = ports::choose_inner(state.inner_port, replicas, &others)?;
-        let wanted = validated(key, manifest, port, &state)?;
+        let wanted = validated(key, manifest, entrance, &state)?;
         ports::check_clients(&wanted.listeners, 0..wanted.replicas)?;
         state.write(&folder)?;
         let credentials = identity::ensure(&folder, &state.uid)?;
         let document = record::read(&folder.join("access"))?;
         let mut cluster = Self {
             folder,
-            port,
+            entrance,
             wanted,
             users: vec![],
             acls: vec![],
             state,
             credentials,
             brokers: vec![],
+            proxy: None,
             document,
             said: String::new(),
             shutdown,
         };
         let wanted = cluster.wanted.clone();
         cluster.take_secrets(key, manifests, &wanted)?;
+        cluster.proxy = Proxy::start(&cluster.folder, &wanted, &cluster.state, cluster.shutdown.clone())?;
         cluster.start_brokers()?;
         Ok(cluster)
     }
 
     /// Applies a changed manifest.
     pub(super) fn update(&mut self, key: &Key, manifests: &Manifests, manifest: &MqttCluster) -> Result<(), Error> {
-        let wanted = validated(key, manifest, self.port, &self.state)?;
+        let wanted = validated(key, manifest, self.entrance, &self.state)?;
         self.take_secrets(key, manifests, &wanted)?;
         if wanted == self.wanted {
             return Ok(());
@@ -161,11 +166,13 @@ impl Cluster {
             anonymous: wanted.anonymous.clone(),
             logging: wanted.logging.clone(),
             bans: wanted.bans.clone(),
+            proxy: wanted.proxy.clone(),
             ..same
         };
         if wanted != hot {
             tracing::warn!(cluster = key.1, "changed settings take effect when the brokers are restarted");
         }
+        self.proxy.iter().try_for_each(|proxy| proxy.write(&wanted))?;
         self.wanted = wanted;
         if grows { self.start_brokers() } else { self.write_configs() }
     }
@@ -244,7 +251,7 @@ impl Cluster {
             let client = Client::new("127.0.0.1", port, &self.credentials, WritePermit::permanent(), STATUS_TIMEOUT)?;
             let plan = Plan {
                 name: self.name(ordinal),
-                config: config_file(&folder),
+                program: Program::Broker(config_file(&folder)),
                 log: log_file(&folder),
                 drain: self.wanted.drain.deadline,
             };
@@ -275,7 +282,7 @@ impl Cluster {
         let asked = self.brokers.iter_mut().map(|broker| async {
             broker.status = broker.client.status(STATUS_TIMEOUT).await.ok();
         });
-        join_all(asked).await;
+        tokio::join!(join_all(asked), join_all(self.proxy.iter_mut().map(Proxy::ask)));
     }
 
     async fn form(&mut self) -> Result<(), Error> {
@@ -409,6 +416,10 @@ impl Cluster {
         if !self.brokers.iter().all(|broker| broker.waits_for().is_none() && broker.enforces(document)) {
             return None;
         }
+        let proxy = match &self.proxy {
+            Some(proxy) => Some(proxy.report()?),
+            None => None,
+        };
         let password = |name: &str| self.users.iter().find(|user| user.object.username() == name)?.password();
         Some(ClusterReport {
             namespace: self.wanted.namespace.clone(),
@@ -421,6 +432,7 @@ impl Cluster {
                 .zip(0..)
                 .map(|(broker, ordinal)| self.broker_report(broker, ordinal))
                 .collect(),
+            proxy,
             users: document.users.iter().map(|user| output::user(user, password(&user.name))).collect(),
         })
     }
@@ -438,9 +450,10 @@ impl Cluster {
         }
     }
 
-    /// Waits until all brokers have ended after the shutdown.
+    /// Waits until all processes have ended after the shutdown.
     pub(super) async fn ended(self) {
-        join_all(self.brokers.into_iter().map(|broker| broker.process.ended())).await;
+        let brokers = self.brokers.into_iter().map(|broker| broker.process);
+        join_all(brokers.chain(self.proxy.map(|proxy| proxy.process)).map(Process::ended)).await;
     }
 }
 
@@ -474,25 +487,4 @@ fn config_file(folder: &Path) -> PathBuf {
 
 fn log_file(folder: &Path) -> PathBuf {
     folder.join("log")
-}
-
-/// Validates the manifest as the operator does, and sets the local ports.
-fn validated(key: &Key, manifest: &MqttCluster, port: u16, state: &State) -> Result<ValidatedCluster, Error> {
-    let mut manifest = manifest.clone();
-    manifest.metadata.uid = Some(state.uid.clone());
-    let name = || key.1.clone();
-    let mut wanted = validate::validate(&manifest, &validate::ImageDefaults::default())
-        .map_err(|source| Error::Invalid { name: name(), source })?;
-    if wanted.replicas < state.replicas {
-        let problem = "replicas can only grow: moving data away from a broker before its removal is not supported yet";
-        return Err(Error::Fixed { name: name(), problem });
-    }
-    if wanted.shards != state.shards {
-        return Err(Error::Fixed {
-            name: name(),
-            problem: "shards cannot change after creation: create another cluster",
-        });
-    }
-    ports::place(&mut wanted.listeners, port, state, wanted.replicas)?;
-    Ok(wanted)
 }

@@ -8,6 +8,7 @@
 //!                              listeners/           certificates of the listeners with TLS (0600)
 //!                              access/              the access document, as brokers read it
 //!                              <cluster>-<n>/       one broker: broker.yaml, log, data/
+//!                              proxy/               HAProxy, with --proxy: haproxy.cfg, log
 //! ```
 //! Invariant: every file is replaced atomically and fsynced before anything relies on it.
 

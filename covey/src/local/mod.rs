@@ -14,8 +14,10 @@ mod inspect;
 mod output;
 mod ports;
 mod process;
+mod proxy;
 mod record;
 mod users;
+mod wanted;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -47,9 +49,8 @@ pub(crate) struct Arguments {
     /// Directory for data, certificates and passwords.
     #[arg(long, default_value = DATA)]
     data: PathBuf,
-    /// Port of the first broker; broker n listens on port + n.
-    #[arg(long, default_value_t = covey_contract::names::PORT_MQTT)]
-    port: u16,
+    #[command(flatten)]
+    entrance: wanted::Entrance,
     /// Format of the output that is printed when everything is ready.
     #[arg(long, value_enum, default_value_t = Format::Text)]
     output: Format,
@@ -75,6 +76,9 @@ struct Local {
 pub(crate) async fn run(arguments: Arguments, shutdown: CancellationToken) -> anyhow::Result<()> {
     let texts = manifest::texts(&arguments.files)?;
     let manifests = manifest::read(&arguments.files, &texts)?;
+    if arguments.entrance.proxy {
+        proxy::check_installed().await?;
+    }
     let directory = Directory::open(&arguments.data)?;
     let mut local = Local {
         arguments,
@@ -126,7 +130,7 @@ impl Local {
         manifest: &covey_crds::MqttCluster,
     ) -> Result<(), cluster::Error> {
         let shutdown = self.shutdown.child_token();
-        let cluster = Cluster::start(&self.directory, key, manifests, manifest, self.arguments.port, shutdown)?;
+        let cluster = Cluster::start(&self.directory, key, manifests, manifest, self.arguments.entrance, shutdown)?;
         self.clusters.insert(key.clone(), cluster);
         Ok(())
     }

@@ -33,7 +33,20 @@ pub(super) struct ClusterReport {
     /// Revision of the access document that every broker enforces.
     pub(super) access_revision: u64,
     pub(super) brokers: Vec<BrokerReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) proxy: Option<ProxyReport>,
     pub(super) users: Vec<UserReport>,
+}
+
+/// HAProxy in front of a running cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct ProxyReport {
+    /// Addresses for clients, one per listener.
+    pub(super) addresses: Vec<String>,
+    /// Address of `/metrics`, `/livez` and `/readyz`.
+    pub(super) http: String,
+    /// Path of the log file.
+    pub(super) log: String,
 }
 
 /// A broker of a running cluster.
@@ -98,12 +111,16 @@ impl ClusterReport {
         push(text, format_args!("{} is ready: {}\n", self.name, addresses.join(" ")));
         let http: Vec<String> = self.brokers.iter().map(|broker| format!("http://{}/metrics", broker.http)).collect();
         push(text, format_args!("  metrics: {}\n", http.join(" ")));
+        if let Some(ProxyReport { addresses, http, .. }) = &self.proxy {
+            push(text, format_args!("  HAProxy: {}, metrics: http://{http}/metrics\n", addresses.join(" ")));
+        }
         for user in &self.users {
             let password = user.password.as_deref().unwrap_or("(unknown)");
             push(text, format_args!("  user {:?}, password {password:?}\n", user.username));
         }
-        let first = addresses.first().copied().unwrap_or_default();
-        let last = addresses.last().copied().unwrap_or_default();
+        let proxy = self.proxy.as_ref().and_then(|proxy| proxy.addresses.first()).map(String::as_str);
+        let first = proxy.or_else(|| addresses.first().copied()).unwrap_or_default();
+        let last = proxy.or_else(|| addresses.last().copied()).unwrap_or_default();
         for user in &self.users {
             if let Some(filter) = &user.subscribe {
                 push(text, format_args!("  {}\n", user.command("mosquitto_sub", first, filter, "-v")));

@@ -8,8 +8,10 @@ use super::directory::State;
 
 /// The ports of each listener of a cluster are a multiple of this, so that the cluster can grow without moving.
 const BLOCK: u16 = 10;
-/// Inner ports per purpose (peers, admin, HTTP); a cluster has at most 99 brokers.
+/// Inner ports per purpose (peers, admin, HTTP, connections of HAProxy); a cluster has at most 99 brokers.
 const ROOM: u16 = 100;
+/// Inner ports of a cluster.
+const SPAN: u16 = 4 * ROOM;
 /// Range of inner ports, below the range that systems use for outgoing connections.
 const INNER: std::ops::Range<u16> = 20_000..32_000;
 /// Attempts to find free inner ports.
@@ -28,6 +30,8 @@ pub(super) enum Error {
         "{replicas} brokers do not fit into the ports assigned when the cluster was created; start it in another --data"
     )]
     NoRoom { replicas: u32 },
+    #[error("{replicas} brokers with these listeners leave no ports for --proxy; up to 9 always do")]
+    NoRoomForProxy { replicas: u32 },
 }
 
 /// Ports of ordinal 0 for other brokers, the operator's requests and HTTP.
@@ -69,11 +73,32 @@ pub(super) fn place(listeners: &mut [Listener], port: u16, state: &State, replic
     let mut next = port.saturating_add(state.offset);
     for listener in listeners {
         listener.port = next;
-        // It runs no HAProxy.
         listener.proxy_port = None;
         next = next.saturating_add(stride);
     }
     Ok(())
+}
+
+/// Gives the listeners inner ports for the connections of HAProxy.
+pub(super) fn place_proxy(listeners: &mut [Listener], state: &State, replicas: u32) -> Result<(), Error> {
+    if replicas > u32::from(proxy_ordinal(replicas)) || end(0, listeners.len(), replicas) > ROOM {
+        return Err(Error::NoRoomForProxy { replicas });
+    }
+    let ports = (proxy_http(state.inner_port)..).skip(1).step_by(stride(replicas).into());
+    for (listener, port) in listeners.iter_mut().zip(ports) {
+        listener.proxy_port = Some(port);
+    }
+    Ok(())
+}
+
+/// Returns the ordinal whose client ports HAProxy has: the last that there is room for.
+pub(super) fn proxy_ordinal(replicas: u32) -> u16 {
+    stride(replicas).saturating_sub(1)
+}
+
+/// Returns the HTTP port of HAProxy, which no broker can have. The ports for its connections follow.
+pub(super) fn proxy_http(base: u16) -> u16 {
+    inner(base).http.saturating_add(ROOM - 1)
 }
 
 /// Checks that the client ports of these ordinals are free.
@@ -91,17 +116,18 @@ pub(super) fn check_clients(listeners: &[Listener], ordinals: std::ops::Range<u3
 
 /// Returns the kept base if its ports are free, else a new one.
 pub(super) fn choose_inner(kept: u16, replicas: u32, taken: &[u16]) -> Result<u16, Error> {
-    let apart = |base: u16| taken.iter().all(|other| base.abs_diff(*other) >= 3 * ROOM);
+    let apart = |base: u16| taken.iter().all(|other| base.abs_diff(*other) >= SPAN);
     if kept != 0 && apart(kept) && is_usable(kept, replicas) {
         return Ok(kept);
     }
-    let candidates = (0..ATTEMPTS).map(|_| rand::random_range(INNER.start..INNER.end - 3 * ROOM));
+    let candidates = (0..ATTEMPTS).map(|_| rand::random_range(INNER.start..INNER.end - SPAN));
     candidates.into_iter().find(|base| apart(*base) && is_usable(*base, replicas)).ok_or(Error::None)
 }
 
 fn is_usable(base: u16, replicas: u32) -> bool {
     let Inner { peer, admin, http } = inner(base);
     [peer, admin, http].iter().all(|first| (0..replicas).all(|ordinal| is_free(at(*first, ordinal))))
+        && (proxy_http(base)..base.saturating_add(SPAN)).all(is_free)
 }
 
 /// Returns the port of an ordinal, given that of ordinal 0.
@@ -144,6 +170,16 @@ mod tests {
     fn a_cluster_does_not_grow_into_its_neighbour() {
         assert!(place(&mut [listener("a")], 2000, &state(0, 10), 9).is_ok());
         assert!(matches!(place(&mut [listener("a")], 2000, &state(0, 10), 11), Err(Error::NoRoom { replicas: 11 })));
+    }
+
+    #[test]
+    fn haproxy_has_ports_that_no_broker_has() {
+        let state = State { inner_port: 20_000, ..state(0, 20) };
+        let mut listeners = [listener("a"), listener("b")];
+        assert!(place_proxy(&mut listeners, &state, 10).is_err() && place_proxy(&mut listeners, &state, 51).is_err());
+        place_proxy(&mut listeners, &state, 9).unwrap();
+        assert_eq!(listeners.map(|listener| listener.proxy_port), [Some(20_300), Some(20_310)]);
+        assert_eq!((proxy_ordinal(9), proxy_http(20_000)), (9, 20_299));
     }
 
     #[test]

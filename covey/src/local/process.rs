@@ -1,10 +1,11 @@
-//! One broker as a child process: it is started, restarted when it ends, and stopped with the program.
+//! A broker or HAProxy as a child process: it is started, restarted when it ends, and stopped with the program.
 //!
 //! ```text
 //!  start -> running -- ends by itself --> pause (200 ms, doubled up to 10 s) -> start
 //!              '------ shutdown: SIGTERM -> deadline -> SIGKILL
 //! ```
 //! Invariant: a broker does not outlive this program, even if it is killed (`--parent` sets the parent death signal).
+//! The script that runs HAProxy looks for its parent each second.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -30,20 +31,28 @@ const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Size in bytes above which a log file is rotated when its broker starts.
 const LOG_MAX: u64 = 16 << 20;
 
-/// Parameters of a broker process.
+/// What a process runs.
+#[derive(Debug, Clone)]
+pub(super) enum Program {
+    /// A broker with this configuration file.
+    Broker(PathBuf),
+    /// HAProxy, by this program with its arguments.
+    Proxy(Vec<String>),
+}
+
+/// Parameters of a process.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
-    /// `<cluster>-<ordinal>`.
+    /// `<cluster>-<ordinal>` or `<cluster>-proxy`.
     pub(super) name: String,
-    /// Configuration file.
-    pub(super) config: PathBuf,
+    pub(super) program: Program,
     /// Log file.
     pub(super) log: PathBuf,
     /// Drain deadline of the broker.
     pub(super) drain: Duration,
 }
 
-/// A broker process that is restarted when it ends.
+/// A process that is restarted when it ends.
 #[derive(Debug)]
 pub(super) struct Process {
     /// Process id; 0 means that it is not running.
@@ -53,22 +62,22 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts the broker and keeps it running until `shutdown`.
+    /// Starts the process and keeps it running until `shutdown`.
     pub(super) fn start(plan: Plan, shutdown: CancellationToken) -> Self {
         let pid = Arc::new(AtomicU32::new(0));
         let task = tokio::spawn(keep(plan, pid.clone(), shutdown));
         Self { pid, task }
     }
 
-    /// Returns the process id; `None` if the broker is not running.
+    /// Returns the process id; `None` if it is not running.
     pub(super) fn pid(&self) -> Option<u32> {
         Some(self.pid.load(Ordering::Relaxed)).filter(|pid| *pid != 0)
     }
 
-    /// Waits until the broker has ended after the shutdown.
+    /// Waits until the process has ended after the shutdown.
     pub(super) async fn ended(self) {
         if let Err(error) = self.task.await {
-            tracing::error!(%error, "task of a broker process failed");
+            tracing::error!(%error, "task of a process failed");
         }
     }
 }
@@ -79,7 +88,7 @@ async fn keep(plan: Plan, pid: Arc<AtomicU32>, shutdown: CancellationToken) {
         let started = Instant::now();
         match spawn(&plan) {
             Ok(child) => run(&plan, child, &pid, &shutdown).await,
-            Err(error) => tracing::error!(broker = plan.name, %error, "failed to start a broker, it is retried"),
+            Err(error) => tracing::error!(name = plan.name, %error, "failed to start a process, it is retried"),
         }
         pid.store(0, Ordering::Relaxed);
         if started.elapsed() > STABLE_AFTER {
@@ -97,35 +106,46 @@ fn spawn(plan: &Plan) -> std::io::Result<Child> {
         std::fs::rename(&plan.log, plan.log.with_extension("log.1"))?;
     }
     let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&plan.log)?;
-    // Own process group: Ctrl-C is sent to this program only, which then stops its brokers.
-    Command::new(std::env::current_exe()?)
-        .arg("broker")
-        .arg("--config")
-        .arg(&plan.config)
-        .args(["--name", &plan.name, "--parent", &std::process::id().to_string()])
-        .env("NO_COLOR", "1")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(log)
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
+    let mut command;
+    match &plan.program {
+        Program::Broker(config) => {
+            command = Command::new(std::env::current_exe()?);
+            command.arg("broker").arg("--config").arg(config).stdout(Stdio::null());
+            command.args(["--name", &plan.name, "--parent", &std::process::id().to_string()]).env("NO_COLOR", "1");
+        }
+        Program::Proxy(words) => {
+            let (program, arguments) = words.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
+            command = Command::new(program);
+            command.args(arguments).stdout(log.try_clone()?);
+        }
+    }
+    // Own process group: Ctrl-C is sent to this program only, which then stops its processes.
+    command.stdin(Stdio::null()).stderr(log).process_group(0).kill_on_drop(true).spawn()
+}
+
+fn pid_of(child: &Child) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(child.id()?).ok()?)
 }
 
 async fn run(plan: &Plan, mut child: Child, pid: &AtomicU32, shutdown: &CancellationToken) {
     pid.store(child.id().unwrap_or(0), Ordering::Relaxed);
-    tracing::info!(broker = plan.name, pid = child.id(), "broker started");
+    tracing::info!(name = plan.name, pid = child.id(), "process started");
+    let group = pid_of(&child).filter(|_| matches!(plan.program, Program::Proxy(_)));
     match shutdown.run_until_cancelled(child.wait()).await {
         Some(Ok(status)) => report(plan, status),
-        Some(Err(error)) => tracing::error!(broker = plan.name, %error, "failed to wait for a broker, it is restarted"),
+        Some(Err(error)) => tracing::error!(name = plan.name, %error, "failed to wait for a process, it is restarted"),
         None => stop(plan, &mut child).await,
+    }
+    if let Some(group) = group {
+        // A script that was killed has left HAProxy behind. Otherwise the group is empty, which is an error.
+        kill_process_group(group, Signal::KILL).unwrap_or_default();
     }
 }
 
 fn report(plan: &Plan, status: ExitStatus) {
     let said = last_word(&plan.log).unwrap_or_default();
     let log = plan.log.display();
-    tracing::warn!(broker = plan.name, %status, said, %log, "broker ended, it is restarted");
+    tracing::warn!(name = plan.name, %status, said, %log, "process ended, it is restarted");
 }
 
 /// Returns the error in the last line of the log of a broker that refused to start.
@@ -136,15 +156,14 @@ fn last_word(log: &Path) -> Option<String> {
 }
 
 async fn stop(plan: &Plan, child: &mut Child) {
-    let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
-    if let Some(Err(error)) = pid.map(|pid| kill_process(pid, Signal::TERM)) {
-        tracing::warn!(broker = plan.name, %error, "failed to send sigterm to a broker");
+    if let Some(Err(error)) = pid_of(child).map(|pid| kill_process(pid, Signal::TERM)) {
+        tracing::warn!(name = plan.name, %error, "failed to send sigterm to a process");
     }
     let deadline = plan.drain + STOP_MARGIN;
     if tokio::time::timeout(deadline, child.wait()).await.is_err() {
-        tracing::warn!(broker = plan.name, "broker did not stop in time, it is killed");
+        tracing::warn!(name = plan.name, "process did not stop in time, it is killed");
         if let Err(error) = child.kill().await {
-            tracing::error!(broker = plan.name, %error, "failed to kill a broker");
+            tracing::error!(name = plan.name, %error, "failed to kill a process");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use covey_contract::names;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{DeleteParams, ListParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt as _};
@@ -49,22 +49,43 @@ pub(crate) async fn delete_services(client: &Client, children: &Children, last: 
     }
 }
 
-/// Deletes HAProxy and what belongs to it, if the cluster has none. `is_done` says whether that was done since it last had one.
-/// Its ConfigMap is deleted with those that no pod mounts. A failure is logged and retried by the next pass.
-pub(crate) async fn delete_proxy(client: &Client, children: &Children, is_done: &mut bool) {
-    if *is_done || children.proxy.is_some() {
-        *is_done = children.proxy.is_none();
+/// What runs the pods of HAProxy. Neither, if the cluster has none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ProxyWorkload {
+    has_deployment: bool,
+    has_daemon_set: bool,
+}
+
+/// Deletes the objects of HAProxy that are not among the children, if what runs its pods is not `last`, that of the last
+/// deletion. Its ConfigMap is deleted with those that no pod mounts. A failure is logged and retried by the next pass.
+pub(crate) async fn delete_proxy(client: &Client, children: &Children, last: &mut Option<ProxyWorkload>) {
+    let proxy = children.proxy.as_ref();
+    let wanted = ProxyWorkload {
+        has_deployment: proxy.is_some_and(|proxy| proxy.deployment.is_some()),
+        has_daemon_set: proxy.is_some_and(|proxy| proxy.daemon_set.is_some()),
+    };
+    if *last == Some(wanted) {
         return;
     }
+    *last = None;
     let (pdb, policy) = (&children.pdb, &children.network_policy);
-    let deployment = Deployment { metadata: pdb.metadata.clone(), ..Deployment::default() };
     let deleted = async {
-        delete(client, &deployment, &BTreeSet::new()).await?;
-        delete(client, pdb, &BTreeSet::from([pdb.name_any()])).await?;
-        delete(client, policy, &BTreeSet::from([policy.name_any()])).await
+        if !wanted.has_deployment {
+            let deployment = Deployment { metadata: pdb.metadata.clone(), ..Deployment::default() };
+            delete(client, &deployment, &BTreeSet::new()).await?;
+            delete(client, pdb, &BTreeSet::from([pdb.name_any()])).await?;
+        }
+        if !wanted.has_daemon_set {
+            let daemon_set = DaemonSet { metadata: pdb.metadata.clone(), ..DaemonSet::default() };
+            delete(client, &daemon_set, &BTreeSet::new()).await?;
+        }
+        if proxy.is_none() {
+            delete(client, policy, &BTreeSet::from([policy.name_any()])).await?;
+        }
+        Ok::<_, kube::Error>(())
     };
-    match deleted.await {
-        Ok(()) => *is_done = true,
+    match Box::pin(deleted).await {
+        Ok(()) => *last = Some(wanted),
         Err(error) => tracing::warn!(%error, "failed to delete HAProxy"),
     }
 }

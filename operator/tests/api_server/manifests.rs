@@ -12,8 +12,22 @@ use serde_json::{Value, json};
 
 use super::started;
 
-const BAD_CLUSTERS: [(&str, &str); 108] = [
+const BAD_CLUSTERS: [(&str, &str); 112] = [
     ("{proxy: {replicas: 0}}", "greater than or equal to 1"),
+    ("{proxy: {terminateTls: [mqtt]}}", "must name listeners with tls"),
+    (
+        "{proxy: {terminateTls: [a]}, listeners: [{name: a, protocol: mqtts, port: 8883, \
+         tls: {secretName: own, clientAuth: Optional, clientCaSecretName: ca}}]}",
+        "without tls.clientAuth",
+    ),
+    (
+        "{proxy: {terminateTls: [a]}, listeners: [{name: a, protocol: wss, port: 45536, tls: {secretName: own}}]}",
+        "plus 20000",
+    ),
+    (
+        "{proxy: {stickyByClientId: [a]}, listeners: [{name: a, protocol: mqtts, port: 8883, tls: {secretName: own}}]}",
+        "stickyByClientId must name",
+    ),
     ("{proxy: {image: haproxy}}", "with tag or digest"),
     ("{proxy: {resources: {limits: {memory: 1Mi}}}}", "limits.memory must be at least 128Mi"),
     ("{proxy: {}, networkPolicy: {enabled: false}}", "proxy needs networkPolicy.enabled: true"),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use covey_operator::cluster::reconcile::reconcile;
 use covey_operator::context::Context;
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -31,8 +31,10 @@ async fn children(client: &Client) -> Vec<&'static str> {
     let config_maps: Api<ConfigMap> = Api::namespaced(client.clone(), "default");
     let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), "default");
     let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), "default");
+    let daemon_sets: Api<DaemonSet> = Api::namespaced(client.clone(), "default");
     let found = [
         ("ConfigMap", config_maps.get_opt(NAME).await.unwrap().is_some()),
+        ("DaemonSet", daemon_sets.get_opt(NAME).await.unwrap().is_some()),
         ("Deployment", deployments(client).get_opt(NAME).await.unwrap().is_some()),
         ("NetworkPolicy", policies.get_opt(NAME).await.unwrap().is_some()),
         ("PodDisruptionBudget", budgets.get_opt(NAME).await.unwrap().is_some()),
@@ -128,6 +130,31 @@ async fn no_broker_gets_the_port_of_haproxy_before_a_network_policy_guards_it() 
     policies.delete("prod-broker", &DeleteParams::default()).await.unwrap();
     pass(&context).await;
     assert_eq!(count().await, 1);
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_daemon_set_and_a_deployment_of_haproxy_replace_each_other() {
+    let server = started().await;
+    let client = &server.client;
+    let listener = json!({"name": "a", "protocol": "mqtts", "port": 8883, "tls": {"secretName": "own"}});
+    let proxy = json!({"terminateTls": ["a"], "stickyByClientId": ["a"]});
+    create_cluster(client, json!({"replicas": 1, "listeners": [listener], "proxy": proxy})).await;
+    let context = context(client);
+    let deployment = ("Deployment", &["ConfigMap", "Deployment", "NetworkPolicy", "PodDisruptionBudget"][..]);
+    let daemon_set = ("DaemonSet", &["ConfigMap", "DaemonSet", "NetworkPolicy"][..]);
+    for (kind, expected) in [deployment, daemon_set, deployment, daemon_set] {
+        change(client, json!({"proxy": {"kind": kind}})).await;
+        pass(&context).await;
+        assert_eq!(children(client).await, expected);
+    }
+    let daemon_sets: Api<DaemonSet> = Api::namespaced(client.clone(), "default");
+    let settled = daemon_sets.get(NAME).await.unwrap().resource_version();
+    pass(&context).await;
+    assert_eq!(daemon_sets.get(NAME).await.unwrap().resource_version(), settled);
+    change(client, json!({"proxy": null})).await;
+    pass(&context).await;
+    assert!(daemon_sets.get_opt(NAME).await.unwrap().is_none());
 }
 
 async fn one_of_others_is_kept(client: &Client, context: &Arc<Context>) {

@@ -62,23 +62,17 @@ insert into mqtt_user (username, password) values ('worker', sha2('open sesame',
 insert into mqtt_acl (username, access, topic) values ('worker', 1, 'jobs/#'), ('dispatcher', 2, 'jobs/#'), ('visitor', 2, 'plans/#');
 create user covey identified by 'of the brokers'; grant select on mqtt.* to covey;`
 
-// TestProxy publishes jobs through HAProxy, with users in a database, while brokers and pods of HAProxy are killed and the
-// configuration of HAProxy changes. No acknowledged job may be lost.
+// TestProxy publishes jobs through HAProxy, with users in a database, while brokers and pods of HAProxy are killed, and
+// HAProxy is reloaded and replaced. No acknowledged job may be lost, and brokers must go by the address of the client.
 func TestProxy(t *testing.T) {
 	onOwnCluster(t)
 	s := newScenario(t, "haproxy")
 	s.apply(database)
 	s.createWith(3, proxied)
 	s.eventually(time.Minute, "the database has its tables", func() error { return s.sql(tables) })
-	s.eventually(time.Minute, "the Service leads to HAProxy", func() error {
-		selector := s.kubectl("get", "-n", s.namespace, "service", s.cluster, "-o", "jsonpath={.spec.selector}")
-		if !strings.Contains(selector, `"app.kubernetes.io/component":"proxy"`) {
-			return errors.New(selector)
-		}
-		return nil
-	})
+	s.eventually(time.Minute, "the Service leads to HAProxy", s.leadsToProxy)
 	// It ends with the scenario and not after a number of jobs.
-	story := s.story("proxy", 100000, 25, login{"worker", "open sesame"}, login{"dispatcher", "open sesame"})
+	story := s.story("proxy", 100000, 25, login{"worker", "open sesame"}, dispatcherRow)
 	story.published(50)
 
 	story.moves("each broker was killed", func() {
@@ -92,19 +86,137 @@ func TestProxy(t *testing.T) {
 			s.proxies(name)
 		}
 	})
-	worker, publisher := story.moves("the configuration of HAProxy was changed", func() {
+	story.staysDuringReload()
+	worker, publisher := story.moves("the pods of HAProxy were replaced", func() {
 		former := s.proxies()
-		// It has the number of connections that this permits.
 		s.patch(`{"spec": {"proxy": {"resources": {"limits": {"memory": "512Mi"}}}}}`)
 		// The former pods keep their clients meanwhile.
 		changedRows(s)
 		s.proxies(former...)
 	})
 	if worker > 1 || publisher > 1 {
-		s.Errorf("a change of the configuration disconnected the worker %d times and the publisher %d times", worker, publisher)
+		s.Errorf("the replacement disconnected the worker %d times and the publisher %d times", worker, publisher)
 	}
 	s.knowsItsAddress("deploy.docer.wps.cn")
 	story.endNow()
+	s.rulesByAddress()
+	s.bansByAddress()
+}
+
+// dispatcherRow is a user in the database.
+var dispatcherRow = login{"dispatcher", "open sesame"}
+
+// staysDuringReload changes the configuration of HAProxy. The same containers must take it over, and neither disconnect a
+// client nor refuse one.
+func (s *story) staysDuringReload() {
+	s.Helper()
+	state := func() string {
+		pods := s.kubectl("get", "pods", "-n", s.namespace, "-l", s.component("proxy"), "-o",
+			"jsonpath={.items[*].metadata.name} {.items[*].status.containerStatuses[0].restartCount}")
+		return fmt.Sprintf("pods and their restarts: %s, connections of the worker: %d, of the publisher: %d", pods,
+			len(entries(s.received, "connected")), len(entries(s.sent, "connected")))
+	}
+	// Fresh jobs prove that the worker has settled too: it may have lost one pod after the other.
+	flows := func() {
+		s.published(25)
+		s.reached(time.Minute, s.received, "job", len(entries(s.received, "job"))+25)
+	}
+	names, address := s.proxies(), s.serviceAddress()
+	flows()
+	before := state()
+	s.patch(`{"spec": {"proxy": {"stickyByClientId": ["mqtt"]}}}`)
+	took := s.eventually(90*time.Second, "each pod of HAProxy has reloaded", func() error {
+		err := errors.Join(s.namesBrokers(names[0]), s.namesBrokers(names[1]))
+		if got := s.probe(address, dispatcherRow, "-id", "passing"); got.Connack < 0 {
+			s.Errorf("a client got no answer during the reload: %+v", got)
+		}
+		return err
+	})
+	flows()
+	if after := state(); after != before {
+		s.Errorf("before the reload %s; after it %s", before, after)
+	}
+	s.Logf("HAProxy has reloaded after %v", took.Round(time.Second))
+}
+
+// namesBrokers returns nil if a pod of HAProxy has found all brokers by the names of their pods, as stickyByClientId makes it.
+func (s *scenario) namesBrokers(pod string) error {
+	page, err := http(s.namespace, pod, 9464, "/metrics")
+	if err != nil {
+		return err
+	}
+	brokers, _ := metric(page, "haproxy_backend_active_servers")
+	if named := strings.Contains(page, `server="`+s.cluster+`-0"`); !named || brokers != 3 {
+		return fmt.Errorf("%s has %v brokers; by name: %v", pod, brokers, named)
+	}
+	return nil
+}
+
+// clientAddresses returns the addresses of the clients' machine. Which one a pod sees depends on the machine of that pod.
+func (s *scenario) clientAddresses() []string {
+	s.Helper()
+	var own []string
+	listed := s.must(inCluster("ip", "-o", "address", "show", "scope", "global"))
+	for _, found := range regexp.MustCompile(`inet ([0-9.]+)/`).FindAllStringSubmatch(listed, -1) {
+		own = append(own, found[1])
+	}
+	return own
+}
+
+// rulesByAddress fails unless a client has the rules for its own address, and not those for the addresses of HAProxy.
+func (s *scenario) rulesByAddress() {
+	s.Helper()
+	var rows []string
+	for _, address := range s.clientAddresses() {
+		rows = append(rows, fmt.Sprintf("('%s', 2, 'client')", address))
+	}
+	for _, pod := range s.list("pods", "-l", s.component("proxy")) {
+		rows = append(rows, fmt.Sprintf("('%s', 2, 'proxy')", pod.Status.PodIP))
+	}
+	if err := s.sql("insert into mqtt.mqtt_acl (ipaddr, access, topic) values " + strings.Join(rows, ", ")); err != nil {
+		s.Fatal(err)
+	}
+	address := s.serviceAddress()
+	s.eventually(20*time.Second, "the rules for the address of the client", func() error {
+		own := s.probe(address, dispatcherRow, "-id", "near", "-publish", "client")
+		other := s.probe(address, dispatcherRow, "-id", "far", "-publish", "proxy")
+		if own.Puback < 0 || own.Puback >= 0x80 || other.Puback != notAuthorized {
+			return fmt.Errorf("the topic for its address: %+v; that for HAProxy: %+v", own, other)
+		}
+		return nil
+	})
+}
+
+// bansByAddress bans the clients' machine, after which a broker must refuse a client that comes through HAProxy.
+func (s *scenario) bansByAddress() {
+	s.Helper()
+	address, brokers := s.serviceAddress(), s.pods()
+	s.patch(`{"spec": {"bans": [{"address": "` + strings.Join(s.clientAddresses(), `"}, {"address": "`) + `"}]}}`)
+	took := s.eventually(90*time.Second, "the address of the client is banned", func() error {
+		if got := s.probe(address, dispatcherRow, "-id", "banned"); got.Connack >= 0 {
+			return fmt.Errorf("it got an answer: %+v", got)
+		}
+		for _, pod := range brokers {
+			page, err := http(s.namespace, pod.Metadata.Name, 9464, "/metrics")
+			if err != nil {
+				return err
+			}
+			if count, _ := metric(page, `mqtt_broker_connections_rejected_total{reason="banned"}`); count > 0 {
+				return s.leadsToProxy()
+			}
+		}
+		return errors.New("no broker has counted a banned connection")
+	})
+	s.Logf("banned after %v", took.Round(time.Second))
+}
+
+// leadsToProxy returns nil if the Service leads to HAProxy.
+func (s *scenario) leadsToProxy() error {
+	selector := s.kubectl("get", "-n", s.namespace, "service", s.cluster, "-o", "jsonpath={.spec.selector}")
+	if !strings.Contains(selector, `"app.kubernetes.io/component":"proxy"`) {
+		return errors.New(selector)
+	}
+	return nil
 }
 
 // sql runs statements in the database.
@@ -194,8 +306,8 @@ func (s *scenario) knowsItsAddress(client string) {
 	s.Helper()
 	logs := s.kubectl("logs", "-n", s.namespace, "-l", s.component("broker"), "--tail=-1")
 	opened := regexp.MustCompile(`peer=(\S+) client_id=`+regexp.QuoteMeta(client)+`\b.*connection opened`).FindAllStringSubmatch(logs, -1)
-	own := s.must(inCluster("ip", "-o", "address"))
-	if len(opened) == 0 || slices.ContainsFunc(opened, func(line []string) bool { return !strings.Contains(own, " "+line[1]+"/") }) {
-		s.Errorf("connections in the log: %q; the machine has the addresses\n%s", opened, own)
+	own := s.clientAddresses()
+	if len(opened) == 0 || slices.ContainsFunc(opened, func(line []string) bool { return !slices.Contains(own, line[1]) }) {
+		s.Errorf("connections in the log: %q; the machine has the addresses %q", opened, own)
 	}
 }

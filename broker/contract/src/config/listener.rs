@@ -32,6 +32,9 @@ pub struct Listener {
     /// address is. The network has to keep others away.
     #[serde(default, skip_serializing_if = "is_default")]
     pub proxy_port: Option<u16>,
+    /// Whether connections to `proxyPort` have no TLS, because the proxy has ended it. Ignored with `clientAuth`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub proxy_ends_tls: bool,
     /// Credentials that the listener accepts; sources of users are asked in this order. `None`: [`Credentials::ALL`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub authentication: Option<Vec<Credentials>>,
@@ -58,6 +61,7 @@ impl Listener {
             web_socket: WebSocket::default(),
             proxies: vec![],
             proxy_port: None,
+            proxy_ends_tls: false,
             authentication: None,
             max_connections: None,
             max_packet_size: None,

@@ -13,15 +13,23 @@ pub(super) async fn apply(
 ) -> Vec<Result<Known, Error>> {
     let (client, metrics) = (&context.client, &context.metrics);
     let config_map = Child::new(client, "ConfigMap", &proxy.config_map);
-    let deployment = Child::new(client, "Deployment", &proxy.deployment);
-    let pdb = Child::new(client, "PodDisruptionBudget", &proxy.pdb);
     let policy = Child::new(client, "NetworkPolicy", &proxy.network_policy);
     let pods = async {
         let mut applied = config_map.reconcile(metrics, known, may_differ).await?;
-        applied.extend(Box::pin(deployment.reconcile(metrics, known, may_differ)).await?);
+        if let Some(deployment) = &proxy.deployment {
+            let child = Child::new(client, "Deployment", deployment);
+            applied.extend(Box::pin(child.reconcile(metrics, known, may_differ)).await?);
+        }
+        if let Some(daemon_set) = &proxy.daemon_set {
+            let child = Child::new(client, "DaemonSet", daemon_set);
+            applied.extend(Box::pin(child.reconcile(metrics, known, may_differ)).await?);
+        }
         Ok::<_, Error>(applied)
     };
-    let (pods, pdb, policy) =
-        tokio::join!(pods, pdb.reconcile(metrics, known, may_differ), policy.reconcile(metrics, known, may_differ));
+    let pdb = async {
+        let Some(pdb) = &proxy.pdb else { return Ok(Known::default()) };
+        Child::new(client, "PodDisruptionBudget", pdb).reconcile(metrics, known, may_differ).await
+    };
+    let (pods, pdb, policy) = tokio::join!(pods, pdb, policy.reconcile(metrics, known, may_differ));
     vec![pods, pdb, policy]
 }

@@ -28,7 +28,7 @@ use sha2::{Digest as _, Sha256};
 pub use pdb::pdb;
 pub(crate) use proxy::PROXY_METRICS;
 pub use proxy::{ProxyChildren, proxy_selector, reaches_all};
-pub use proxy_config::proxy_config;
+pub use proxy_config::{ProxyPlace, ProxySite};
 pub use secrets::{
     NEXT_CERT, NEXT_KEY, access_metadata, access_part, access_part_name, access_secret, peer_ca_metadata,
     peer_ca_secret, peer_tls_metadata, peer_tls_secret,
@@ -140,7 +140,7 @@ pub struct Names {
     pub service_account: String,
     pub pdb: String,
     pub network_policy: String,
-    /// Deployment of HAProxy, and what belongs to it.
+    /// Deployment or DaemonSet of HAProxy, and what belongs to it.
     pub proxy: String,
 }
 

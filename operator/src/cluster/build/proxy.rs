@@ -1,14 +1,19 @@
-//! Builds HAProxy in front of the brokers: Deployment, configuration, disruption budget and NetworkPolicy.
+//! Builds HAProxy in front of the brokers: Deployment or DaemonSet, configuration, disruption budget and NetworkPolicy.
 //!
-//! HAProxy reads its configuration at the start. A change replaces the pods, a new one before an old one: a configuration
-//! with which no broker is found never takes clients.
+//! Running pods reload a changed configuration. If the pod template changes with it, they keep the former one and are replaced,
+//! a new one before an old one: ports on which no broker is found never take clients.
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, DeploymentStrategy, RollingUpdateDeployment};
+use covey_contract::names;
+use covey_crds::ProxyKind;
+use k8s_openapi::api::apps::v1::{
+    DaemonSet, DaemonSetSpec, DaemonSetUpdateStrategy, Deployment, DeploymentSpec, DeploymentStrategy,
+    RollingUpdateDaemonSet, RollingUpdateDeployment,
+};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ConfigMapVolumeSource, Container, HTTPGetAction, Pod, PodSpec, PodTemplateSpec, Probe,
-    ResourceRequirements, SecurityContext, Volume,
+    ConfigMap, ConfigMapVolumeSource, Container, EmptyDirVolumeSource, HTTPGetAction, Pod, PodSpec, PodTemplateSpec,
+    Probe, ResourceRequirements, SecretVolumeSource, SecurityContext, Volume, VolumeMount,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
@@ -19,8 +24,8 @@ use super::stateful_set::{
     container_port, grace_period, lifecycle, mount, pull_policy, pull_secrets, quantities, run_as,
 };
 use super::{
-    ValidatedCluster, hash, immutable_selector, labels, metadata, names_of, network_policy, placement, pod_template,
-    proxy_config::proxy_config,
+    ProxyPlace, ProxySite, ValidatedCluster, hash, immutable_selector, labels, metadata, names_of, network_policy,
+    placement, pod_template,
 };
 use crate::cluster::validate::ValidatedProxy;
 
@@ -28,45 +33,45 @@ use crate::cluster::validate::ValidatedProxy;
 pub(crate) const PROXY_METRICS: &str = "proxy-metrics";
 /// Label that tells pods and objects of HAProxy from those of the brokers.
 const COMPONENT: &str = "app.kubernetes.io/component";
-/// Annotation of the pods with the hash of their configuration, so that a change replaces them.
-const CONFIG_HASH: &str = "covey.io/config-hash";
 const FOLDER: &str = "/etc/covey/proxy";
 const FILE: &str = "haproxy.cfg";
-/// Starts HAProxy with what is known only in the pod: the domain of Services, since HAProxy does not search domains, and
-/// whether the kernel has IPv6.
-const START: &str = "\
-export CLUSTER_DOMAIN=$(sed -n 's/^search .* svc\\.\\([^ ]*\\).*/\\1/p' /etc/resolv.conf)
-export BIND=0.0.0.0
-[ ! -e /proc/net/if_inet6 ] || BIND=::
-exec haproxy -f \"$0\"";
+/// The only folder that the container can write to.
+const STATE: &str = "/var/lib/covey-proxy";
+/// Seconds for which a new pod is ready before an old one stops.
+const MIN_READY_SECONDS: i32 = 10;
 
 /// HAProxy and what belongs to it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProxyChildren {
     pub config_map: ConfigMap,
-    pub deployment: Deployment,
-    pub pdb: PodDisruptionBudget,
+    /// Either this or `daemon_set` is present.
+    pub deployment: Option<Deployment>,
+    pub daemon_set: Option<DaemonSet>,
+    /// Absent with a DaemonSet, whose pods are not evicted when a machine is drained.
+    pub pdb: Option<PodDisruptionBudget>,
     pub network_policy: NetworkPolicy,
 }
 
 /// Builds them. `pods` are those of the brokers. `None` if clients connect to these.
 pub(super) fn build(cluster: &ValidatedCluster, pods: &[Pod]) -> Option<ProxyChildren> {
     let proxy = cluster.proxy.as_ref()?;
-    let config = BTreeMap::from([(FILE.to_owned(), proxy_config(cluster, proxy))]);
-    let selector = LabelSelector { match_labels: Some(proxy_selector(&cluster.name)), match_expressions: None };
+    let site = site(hash(&pod(cluster, proxy, &site(String::new()))));
+    let config = BTreeMap::from([(FILE.to_owned(), site.config(cluster, proxy))]);
+    let is_deployment = proxy.kind == ProxyKind::Deployment;
     Some(ProxyChildren {
-        deployment: deployment(cluster, proxy, hash(&config)),
+        deployment: is_deployment.then(|| deployment(cluster, proxy, &site)),
+        daemon_set: (!is_deployment).then(|| daemon_set(cluster, proxy, &site)),
         config_map: ConfigMap { metadata: own_metadata(cluster), data: Some(config), ..ConfigMap::default() },
-        pdb: PodDisruptionBudget {
+        pdb: is_deployment.then(|| PodDisruptionBudget {
             metadata: own_metadata(cluster),
             spec: Some(PodDisruptionBudgetSpec {
                 max_unavailable: Some(IntOrString::Int(1)),
-                selector: Some(selector),
+                selector: Some(own_pods(cluster)),
                 unhealthy_pod_eviction_policy: Some("AlwaysAllow".into()),
                 ..PodDisruptionBudgetSpec::default()
             }),
             status: None,
-        },
+        }),
         network_policy: NetworkPolicy {
             metadata: own_metadata(cluster),
             spec: Some(network_policy::of_proxy(cluster, pods)),
@@ -100,32 +105,70 @@ fn own_metadata(cluster: &ValidatedCluster) -> ObjectMeta {
     metadata
 }
 
-fn deployment(cluster: &ValidatedCluster, proxy: &ValidatedProxy, config_hash: String) -> Deployment {
-    let mut all_labels = labels(cluster);
-    all_labels.extend(proxy_selector(&cluster.name));
-    let template = ObjectMeta {
-        labels: Some(all_labels),
-        annotations: Some(BTreeMap::from([(CONFIG_HASH.to_owned(), config_hash)])),
-        ..ObjectMeta::default()
-    };
+fn own_pods(cluster: &ValidatedCluster) -> LabelSelector {
+    LabelSelector { match_labels: Some(proxy_selector(&cluster.name)), match_expressions: None }
+}
+
+/// Returns where the files are in a pod of this template.
+pub(super) fn site(template: String) -> ProxySite {
+    ProxySite {
+        place: ProxyPlace::Pod,
+        template,
+        file: format!("{FOLDER}/{FILE}").into(),
+        state: STATE.into(),
+        certificates: names::PATH_LISTENERS.into(),
+    }
+}
+
+fn daemon_set(cluster: &ValidatedCluster, proxy: &ValidatedProxy, site: &ProxySite) -> DaemonSet {
+    let one_more =
+        RollingUpdateDaemonSet { max_surge: Some(IntOrString::Int(1)), max_unavailable: Some(IntOrString::Int(0)) };
+    DaemonSet {
+        metadata: own_metadata(cluster),
+        spec: Some(DaemonSetSpec {
+            min_ready_seconds: Some(MIN_READY_SECONDS),
+            revision_history_limit: Some(2),
+            selector: own_pods(cluster),
+            update_strategy: Some(DaemonSetUpdateStrategy {
+                type_: Some("RollingUpdate".into()),
+                rolling_update: Some(one_more),
+            }),
+            template: template(cluster, proxy, site),
+        }),
+        status: None,
+    }
+}
+
+fn deployment(cluster: &ValidatedCluster, proxy: &ValidatedProxy, site: &ProxySite) -> Deployment {
     let one_more =
         RollingUpdateDeployment { max_surge: Some(IntOrString::Int(1)), max_unavailable: Some(IntOrString::Int(0)) };
     Deployment {
         metadata: own_metadata(cluster),
         spec: Some(DeploymentSpec {
             replicas: i32::try_from(proxy.replicas).ok(),
-            min_ready_seconds: Some(10),
+            min_ready_seconds: Some(MIN_READY_SECONDS),
             revision_history_limit: Some(2),
-            selector: LabelSelector { match_labels: Some(proxy_selector(&cluster.name)), match_expressions: None },
+            selector: own_pods(cluster),
             strategy: Some(DeploymentStrategy { type_: Some("RollingUpdate".into()), rolling_update: Some(one_more) }),
-            template: PodTemplateSpec { metadata: Some(template), spec: Some(pod(cluster, proxy)) },
+            template: template(cluster, proxy, site),
             ..DeploymentSpec::default()
         }),
         status: None,
     }
 }
 
-fn pod(cluster: &ValidatedCluster, proxy: &ValidatedProxy) -> PodSpec {
+fn template(cluster: &ValidatedCluster, proxy: &ValidatedProxy, site: &ProxySite) -> PodTemplateSpec {
+    let mut all_labels = labels(cluster);
+    all_labels.extend(proxy_selector(&cluster.name));
+    // Otherwise the cluster autoscaler keeps every machine that has such a pod.
+    let disposable = ("cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes".into(), "state".into());
+    let metadata =
+        ObjectMeta { labels: Some(all_labels), annotations: Some([disposable].into()), ..ObjectMeta::default() };
+    PodTemplateSpec { metadata: Some(metadata), spec: Some(pod(cluster, proxy, site)) }
+}
+
+/// Returns the volumes with their mounts. A pod has the keys of only those listeners whose TLS it ends.
+fn volumes(cluster: &ValidatedCluster) -> Vec<(Volume, VolumeMount)> {
     let config = Volume {
         name: "config".into(),
         config_map: Some(ConfigMapVolumeSource {
@@ -135,31 +178,55 @@ fn pod(cluster: &ValidatedCluster, proxy: &ValidatedProxy) -> PodSpec {
         }),
         ..Volume::default()
     };
+    let state = Volume { name: "state".into(), empty_dir: Some(EmptyDirVolumeSource::default()), ..Volume::default() };
+    let mut volumes = vec![(config, mount("config", FOLDER, true)), (state, mount("state", STATE, false))];
+    let ends_tls =
+        |name: &str| cluster.listeners.iter().any(|listener| listener.name == name && listener.proxy_ends_tls);
+    for secrets in cluster.listener_secrets.iter().filter(|secrets| ends_tls(&secrets.listener)) {
+        let name = format!("tls-{}", secrets.listener);
+        let mounted = mount(&name, &format!("{}/{}", names::PATH_LISTENERS, secrets.listener), true);
+        let secret = SecretVolumeSource {
+            secret_name: secrets.certificates.first().cloned(),
+            default_mode: Some(0o440),
+            ..SecretVolumeSource::default()
+        };
+        volumes.push((Volume { name, secret: Some(secret), ..Volume::default() }, mounted));
+    }
+    volumes
+}
+
+fn pod(cluster: &ValidatedCluster, proxy: &ValidatedProxy, site: &ProxySite) -> PodSpec {
+    let (volumes, mounts) = volumes(cluster).into_iter().unzip();
     PodSpec {
         service_account_name: Some(names_of(cluster).service_account),
         automount_service_account_token: Some(false),
         enable_service_links: Some(false),
         termination_grace_period_seconds: grace_period(cluster),
         security_context: Some(run_as(cluster.has_fixed_user)),
-        topology_spread_constraints: Some(placement::spread_of_proxy(cluster)),
+        topology_spread_constraints: (proxy.kind == ProxyKind::Deployment).then(|| placement::spread_of_proxy(cluster)),
         node_selector: Some(cluster.placement.node_selector.clone()).filter(|labels| !labels.is_empty()),
         tolerations: Some(cluster.placement.tolerations.clone()).filter(|all| !all.is_empty()),
         priority_class_name: cluster.placement.priority_class.clone(),
         image_pull_secrets: pull_secrets(cluster),
-        containers: vec![container(cluster, proxy)],
-        volumes: Some(vec![config]),
+        containers: vec![container(cluster, proxy, site, mounts)],
+        volumes: Some(volumes),
         ..PodSpec::default()
     }
 }
 
-fn container(cluster: &ValidatedCluster, proxy: &ValidatedProxy) -> Container {
+fn container(
+    cluster: &ValidatedCluster,
+    proxy: &ValidatedProxy,
+    site: &ProxySite,
+    mounts: Vec<VolumeMount>,
+) -> Container {
     let listeners = cluster.listeners.iter().map(|listener| container_port(&listener.name, listener.port));
-    let metrics = container_port(PROXY_METRICS, covey_contract::names::PORT_HTTP);
+    let metrics = container_port(PROXY_METRICS, names::PORT_HTTP);
     Container {
         name: "haproxy".into(),
         image: Some(proxy.image.clone()),
         image_pull_policy: Some(pull_policy(cluster.pull_policy).into()),
-        command: Some(["sh", "-c", START, &format!("{FOLDER}/{FILE}")].map(String::from).to_vec()),
+        command: Some(site.command(cluster)),
         lifecycle: lifecycle(cluster),
         ports: Some(listeners.chain([metrics]).collect()),
         liveness_probe: Some(probe("/livez", 10)),
@@ -171,7 +238,7 @@ fn container(cluster: &ValidatedCluster, proxy: &ValidatedProxy) -> Container {
         }),
         security_context: Some(SecurityContext { read_only_root_filesystem: Some(true), ..pod_template::restricted() }),
         termination_message_policy: Some("FallbackToLogsOnError".into()),
-        volume_mounts: Some(vec![mount("config", FOLDER, true)]),
+        volume_mounts: Some(mounts),
         ..Container::default()
     }
 }
@@ -298,13 +365,45 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_configuration_replaces_the_pods_of_haproxy_and_other_settings_of_it_no_broker() {
-        let template = |spec: &str| of(&validated(spec), &[]).proxy.unwrap().deployment.spec.unwrap().template;
-        let hash_of = |spec: &str| template(spec).metadata.unwrap().annotations.unwrap()[CONFIG_HASH].clone();
-        assert_ne!(hash_of("{proxy: {}}"), hash_of("{proxy: {}, listeners: [{name: mqtt, port: 1884}]}"));
-        assert_eq!(template("{proxy: {}}"), template("{proxy: {replicas: 9}}"));
+    fn haproxy_has_only_the_keys_of_listeners_whose_tls_it_ends() {
+        let cluster = validated(
+            "{proxy: {terminateTls: [b]}, listeners: [{name: a, protocol: wss, port: 8443, tls: {secretName: one}}, \
+             {name: b, protocol: mqtts, port: 8883, tls: {secretName: other}}]}",
+        );
+        let secret = |(volume, mount): (Volume, VolumeMount)| Some((volume.secret?.secret_name?, mount.mount_path));
+        let [(name, folder)] = volumes(&cluster).into_iter().filter_map(secret).collect::<Vec<_>>().try_into().unwrap();
+        assert_eq!(name, "other");
+        let command = site("a".into()).command(&cluster);
+        assert!(command.ends_with(&[format!("{folder}/tls.crt"), format!("{folder}/tls.key")]), "{command:?}");
+        let ports: Vec<_> = cluster.listeners.iter().map(|one| (one.proxy_port, one.proxy_ends_tls)).collect();
+        assert_eq!(ports, [(Some(18_443), false), (Some(28_883), true)]);
+    }
+
+    #[test]
+    fn pods_of_haproxy_reload_what_fits_their_template_and_its_settings_replace_no_broker() {
+        let built = |spec: &str| {
+            let proxy = of(&validated(spec), &[]).proxy.unwrap();
+            (proxy.deployment.unwrap().spec.unwrap().template, proxy.config_map.data.unwrap()[FILE].clone())
+        };
+        let (template, file) = built("{proxy: {}}");
+        let command = template.spec.as_ref().unwrap().containers[0].command.clone().unwrap();
+        assert!(!command.concat().contains("$$"), "Kubernetes changes it");
+        for (spec, is_reloaded) in [
+            ("{proxy: {stickyByClientId: [mqtt], replicas: 9}}", true),
+            ("{proxy: {}, listeners: [{name: mqtt, port: 1883, proxyProtocol: {trusted: [10.0.0.0/8]}}]}", true),
+            ("{proxy: {}, listeners: [{name: mqtt, port: 1884}]}", false),
+            ("{proxy: {resources: {limits: {memory: 2Gi}}}}", false),
+        ] {
+            let (other_template, other_file) = built(spec);
+            assert_ne!(other_file, file, "{spec}");
+            assert_eq!(other_template == template, is_reloaded, "{spec}");
+            assert_eq!(other_file.starts_with(&format!("# template {}\n", command[6])), is_reloaded, "{spec}");
+        }
         let brokers = |spec: &str| hash(&stateful_set(&validated(spec)).spec.unwrap().template);
-        assert_eq!(brokers("{proxy: {}}"), brokers("{proxy: {replicas: 9, image: 'haproxy:3.4'}}"));
+        assert_eq!(
+            brokers("{proxy: {}}"),
+            brokers("{proxy: {kind: DaemonSet, stickyByClientId: [mqtt], image: 'haproxy:3.4'}}")
+        );
         assert_ne!(brokers("{proxy: {}}"), brokers("{}"));
     }
 }

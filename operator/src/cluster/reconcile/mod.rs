@@ -386,7 +386,7 @@ impl Pass<'_> {
         let outcome = Box::pin(outcome).await;
         memory.children = outcome.known;
         surplus::delete_services(client, &children, &mut memory.services).await;
-        surplus::delete_proxy(client, &children, &mut memory.proxy_deleted).await;
+        surplus::delete_proxy(client, &children, &mut memory.proxy).await;
         failures.extend(outcome.needed);
         let can_start = failures.is_empty();
         failures.extend(outcome.others);

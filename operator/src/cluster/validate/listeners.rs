@@ -105,7 +105,8 @@ fn parse(listener: &Listener, spec: &MqttClusterSpec, problems: &mut Problems) -
         },
         web_socket: config::WebSocket { path: requests.path, origins: requests.origins },
         proxies: network::blocks("proxyProtocol.trusted", trusted.unwrap_or_default(), problems),
-        proxy_port: spec.proxy.as_ref().and_then(|_| proxy::port_for_proxy(listener.port)),
+        proxy_port: spec.proxy.as_ref().and_then(|proxy| proxy::port_for_proxy(proxy, listener)),
+        proxy_ends_tls: spec.proxy.as_ref().is_some_and(|proxy| proxy.terminate_tls.contains(&listener.name)),
         authentication: authentication(listener, spec, problems),
         max_connections: listener
             .max_connections_per_node
