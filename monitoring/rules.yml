@@ -711,6 +711,65 @@ groups:
       summary: >-
         A certificate of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} expires
         soon ({{ $labels.certificate }})
+- name: mqtt-proxy
+  rules:
+  - alert: MqttProxyDown
+    expr: up{job="mqtt-proxy"} == 0
+    for: 10m
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        Its metrics could not be read for 10 minutes (up is {{ $value }}, and must be
+        1).
+      runbook_url: https://github.com/covey-io/covey/blob/main/docs/runbook/MqttProxyDown.md
+      summary: >-
+        HAProxy {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
+        does not answer
+  - alert: MqttProxyNoBroker
+    expr: haproxy_backend_active_servers{job="mqtt-proxy"} == 0
+    for: 5m
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        It has {{ $value }} brokers for the listener {{ $labels.proxy }}; it needs at
+        least 1.
+      runbook_url: https://github.com/covey-io/covey/blob/main/docs/runbook/MqttProxyNoBroker.md
+      summary: >-
+        HAProxy {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
+        finds no broker
+  - alert: MqttProxyConnectionsNearLimit
+    expr: >-
+      haproxy_process_current_connections{job="mqtt-proxy"} /
+      haproxy_process_max_connections{job="mqtt-proxy"} > 0.8
+    for: 5m
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        It has {{ $value | humanizePercentage }} of the connections that it accepts;
+        the threshold is 0.8 (as a ratio).
+      runbook_url: >-
+        https://github.com/covey-io/covey/blob/main/docs/runbook/MqttProxyConnectionsNearLimit.md
+      summary: >-
+        HAProxy {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
+        is nearly full
 - name: mqtt-operator
   rules:
   - alert: MqttOperatorDown

@@ -5,6 +5,10 @@ tests:
 - interval: 1m
   input_series:
   - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
+  - {series: 'up{namespace="iot",mqtt_cluster="prod",pod="prod-proxy-a",job="mqtt-proxy"}', values: '1x480'}
+  - {series: 'haproxy_backend_active_servers{namespace="iot",mqtt_cluster="prod",pod="prod-proxy-a",job="mqtt-proxy",proxy="mqtt"}', values: '3x480'}
+  - {series: 'haproxy_process_current_connections{namespace="iot",mqtt_cluster="prod",pod="prod-proxy-a",job="mqtt-proxy"}', values: '300x480'}
+  - {series: 'haproxy_process_max_connections{namespace="iot",mqtt_cluster="prod",pod="prod-proxy-a",job="mqtt-proxy"}', values: '1000x480'}
   - {series: 'up{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '1x480'}
   - {series: 'process_start_time_seconds{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '100x480'}
   - {series: 'mqtt_broker_fenced{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '0x480'}

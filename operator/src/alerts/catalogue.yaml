@@ -951,6 +951,57 @@ alerts:
   clients: Nothing yet. After the end of the authority brokers do not reach each other and stop serving.
   panels: [Certificates]
   resolved: The panel "Certificates" shows more than {raise} days.
+- name: MqttProxyDown
+  group: proxy
+  severity: warning
+  for: 10m
+  expr: up{job="mqtt-proxy"} == 0
+  summary: HAProxy {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} does not answer
+  description: Its metrics could not be read for 10 minutes (up is {{ $value }}, and must be 1).
+  meaning: >-
+    The pod does not start, hangs, or Prometheus may not reach it. A pod that is being replaced does not answer either, for up to
+    `rollout.drain.deadline`.
+  steps:
+  - kubectl -n NAMESPACE describe pod POD; restarts, out of memory
+  - kubectl -n NAMESPACE logs POD --tail=40; HAProxy names the line or the certificate that it refuses
+  - if the pod is ready, add Prometheus to `networkPolicy.monitoringFrom`
+  avoid: Do not delete the other pods of HAProxy. They keep a former certificate, and new ones do not start with a broken one.
+  clients: Its clients reconnect through the other pods. If none is ready, the operator has the Service lead to the brokers.
+  resolved: The pod is ready, and Prometheus shows its target as up.
+- name: MqttProxyNoBroker
+  group: proxy
+  severity: warning
+  for: 5m
+  expr: haproxy_backend_active_servers{job="mqtt-proxy"} == 0
+  summary: HAProxy {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} finds no broker
+  description: It has {{ $value }} brokers for the listener {{ $labels.proxy }}; it needs at least 1.
+  meaning: >-
+    No broker is ready, none has the port for HAProxy yet because a rollout waits, or the pod reaches neither them nor the name
+    server.
+  steps:
+  - kubectl -n NAMESPACE describe mqc CLUSTER; whether brokers are ready, and whether a rollout waits
+  - kubectl -n NAMESPACE logs POD --tail=40; why each broker counts as down
+  - kubectl -n NAMESPACE get networkpolicies; one of yours may forbid connections that leave the pod
+  avoid: Do not open the brokers' ports for HAProxy to other pods; these could name any address as theirs.
+  clients: The pod is not ready and gets no new clients. If none is ready, the operator has the Service lead to the brokers.
+  resolved: The pod is ready.
+- name: MqttProxyConnectionsNearLimit
+  group: proxy
+  severity: warning
+  for: 5m
+  threshold: {raise: 0.8}
+  expr: >-
+    haproxy_process_current_connections{job="mqtt-proxy"} / haproxy_process_max_connections{job="mqtt-proxy"} > {raise}
+  summary: HAProxy {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} is nearly full
+  description: It has {{ $value | humanizePercentage }} of the connections that it accepts; the threshold is {raise} (as a ratio).
+  meaning: >-
+    The memory limit of the pod decides how many connections it accepts. Those from before its last reload are not counted.
+  steps:
+  - raise `proxy.replicas`, which disconnects nobody
+  - or raise `proxy.resources.limits.memory`, which replaces the pods of HAProxy
+  avoid: Do not delete the pod; the others may have no room for its clients.
+  clients: Nothing yet. At the limit new connections are closed without an answer.
+  resolved: The ratio is below the threshold. Clients move to new pods only when they reconnect.
 - name: MqttOperatorDown
   group: operator
   severity: critical

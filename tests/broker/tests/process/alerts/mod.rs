@@ -76,6 +76,24 @@ const ELSEWHERE: &[(&str, &str, &str, &str)] = &[
         "broker/tests/node/groups.rs",
         "nodes_report_only_the_groups_that_they_are_replicas_of",
     ),
+    (
+        "MqttProxyDown",
+        "needs HAProxy",
+        "tests/broker/tests/process/proxy/pod.rs",
+        "a_reload_of_haproxy_drops_nobody_and_a_bad_file_changes_nothing",
+    ),
+    (
+        "MqttProxyNoBroker",
+        "needs HAProxy",
+        "tests/broker/tests/process/proxy/mod.rs",
+        "bans_and_rates_behind_haproxy_hit_the_address_of_the_client",
+    ),
+    (
+        "MqttProxyConnectionsNearLimit",
+        "needs HAProxy",
+        "tests/broker/tests/process/proxy/pod.rs",
+        "a_full_haproxy_answers_probes_and_closes_silent_sockets",
+    ),
     ("MqttFsyncSlow", "takes a slow disk", MYSELF, "every_alert_fires_and_clears_on_running_brokers"),
 ];
 const MYSELF: &str = "tests/broker/tests/process/alerts/mod.rs";

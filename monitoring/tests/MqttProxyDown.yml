@@ -1,0 +1,19 @@
+# A pod of HAProxy does not answer from 1m to 21m.
+rule_files: [../rules.yml]
+evaluation_interval: 30s
+tests:
+- interval: 30s
+  input_series:
+  - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
+  - {series: 'up{namespace="iot",mqtt_cluster="prod",pod="prod-proxy-a",job="mqtt-proxy"}', values: '1 1 0x39 1x20'}
+  promql_expr_test:
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 10m30s
+    exp_samples: []
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 11m
+    exp_samples:
+    - {labels: '{alertname="MqttProxyDown",severity="warning",namespace="iot",mqtt_cluster="prod",pod="prod-proxy-a"}', value: 1}
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 22m
+    exp_samples: []
