@@ -143,6 +143,9 @@ pub(crate) fn each(
     mut take: impl FnMut(Property) -> Result<(), DecodeError>,
 ) -> Result<(), DecodeError> {
     let len = usize::try_from(from.varint()?).unwrap_or(usize::MAX);
+    if len == 0 {
+        return Ok(());
+    }
     let mut list = from.part(len)?;
     while !list.is_empty() {
         match Property::read(&mut list)? {

@@ -41,7 +41,7 @@ pub enum Error {
 /// Fails if the name is empty, too long, or contains U+0000 or a wildcard.
 pub fn check_name(name: &str) -> Result<(), Error> {
     check_text(name)?;
-    if name.bytes().any(|byte| matches!(byte, b'+' | b'#')) {
+    if has_wildcard(name.as_bytes()) {
         return Err(Error::WildcardInName);
     }
     Ok(())
@@ -70,6 +70,11 @@ pub fn is_shared(filter: &str) -> bool {
     split_shared(filter).is_some()
 }
 
+pub(crate) fn has_wildcard(text: &[u8]) -> bool {
+    // Without an early exit the compiler compares many bytes at a time.
+    text.iter().fold(false, |found, byte| found | matches!(byte, b'+' | b'#'))
+}
+
 fn check_text(text: &str) -> Result<(), Error> {
     if text.is_empty() {
         return Err(Error::Empty);
@@ -90,7 +95,7 @@ fn check_shared(shared: &str) -> Result<(), Error> {
     if name.is_empty() {
         return Err(Error::ShareNameEmpty);
     }
-    if name.bytes().any(|byte| matches!(byte, b'+' | b'#')) {
+    if has_wildcard(name.as_bytes()) {
         return Err(Error::ShareNameWildcard);
     }
     if filter.is_empty() {

@@ -85,7 +85,7 @@ impl Reader {
 
     /// Returns all remaining bytes.
     pub(crate) fn rest(&mut self) -> Bytes {
-        self.bytes.split_off(0)
+        std::mem::take(&mut self.bytes)
     }
 
     /// Fails if bytes follow the last field.

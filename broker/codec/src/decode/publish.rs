@@ -4,6 +4,7 @@ use super::{Context, Sender};
 use crate::error::{DecodeError, malformed, protocol};
 use crate::packet::{ProtocolVersion, Publish, PublishProperties, QoS};
 use crate::property::{self, Property, Users, not_here, set};
+use crate::text::MqttStr;
 use crate::topic;
 use crate::wire::Reader;
 
@@ -29,11 +30,15 @@ pub(super) fn decode(body: &mut Reader, flags: u8, context: Context) -> Result<P
     Ok(Publish { dup, qos, retain, topic, packet_id, properties, payload })
 }
 
-fn check_topic(name: &str) -> Result<(), DecodeError> {
-    topic::check_name(name).map_err(|error| match error {
-        topic::Error::WildcardInName => malformed("MQTT-3.3.2-2", "topic name contains a wildcard"),
-        other => other.into(),
-    })
+/// Checks what [`topic::check_name`] does and `MqttStr` has not, in one pass over the bytes.
+fn check_topic(name: &MqttStr) -> Result<(), DecodeError> {
+    if name.is_empty() {
+        return Err(topic::Error::Empty.into());
+    }
+    if topic::has_wildcard(name.as_bytes()) {
+        return Err(malformed("MQTT-3.3.2-2", "topic name contains a wildcard"));
+    }
+    Ok(())
 }
 
 fn properties(body: &mut Reader, sender: Sender) -> Result<PublishProperties, DecodeError> {
