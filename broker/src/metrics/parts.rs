@@ -49,7 +49,7 @@ impl Node {
             task_panics: make.counter("task_panics_total", "Panics of tasks and threads.")?,
             certificate_unusable: make.gauge_vec(
                 "tls_certificate_unusable",
-                "1 while the TLS files of a listener are missing or refused, else 0.",
+                "1 while the TLS files of a listener are missing or not valid, else 0.",
                 &["listener"],
             )?,
             certificate_expiry: make.gauge_vec(
@@ -60,7 +60,7 @@ impl Node {
         })
     }
 
-    /// Returns the gauge that is 1 while the TLS files of a listener are missing or refused.
+    /// Returns the gauge that is 1 while the TLS files of a listener are missing or not valid.
     pub fn certificate_unusable(&self, listener: &str) -> IntGauge {
         self.certificate_unusable.with_label_values(&[listener])
     }

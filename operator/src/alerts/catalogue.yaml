@@ -892,13 +892,15 @@ alerts:
   description: 'A Secret of listener {{ $labels.listener }} is missing, damaged or expired. Running brokers keep the former certificate until they restart.'
   meaning: >-
     A Secret that listeners[].tls names is missing or cannot be parsed, its key does not belong to its certificate, or its new
-    certificate has expired. Brokers go on with what they loaded before. They have it in memory only.
+    certificate has expired. Brokers go on with what they loaded before. They have it in memory only. Or a revocation
+    list of clients has ended or has a wrong signature.
   steps:
   - read the reason with `kubectl -n NAMESPACE get mqttcluster CLUSTER -o jsonpath='{.status.conditions[?(@.type=="TlsReady")].message}'`
   - correct the Secret that it names; brokers use it within about a minute
   avoid: Do not restart brokers or start a rollout first. A broker that restarts loses the former certificate.
   clients: >-
-    Nothing, on a broker that has a former certificate. On one without, TLS handshakes with this listener fail.
+    Nothing, on a broker that has a former certificate. On one without, TLS handshakes with this listener fail. With
+    a revocation list that is not valid, they fail for all clients with a certificate of its authority.
   panels: [Certificates]
   resolved: Condition TlsReady is True.
 - name: MqttCertificateExpiring

@@ -173,6 +173,13 @@ async fn a_damaged_outdated_or_forged_revocation_list_admits_no_revoked_certific
         authority.write(&file, &server, &list)?;
         wait::until("the list is read", Duration::from_secs(15), async || (reloads() > before).then_some(())).await?;
         assert_eq!((enters(REVOKED).await?, enters(GOOD).await?), (false, good_enters), "{what}");
+        let reports = async |value| {
+            let line = format!("mqtt_broker_tls_certificate_unusable{{listener=\"mqtts\"}} {value}");
+            wait::until(&line, Duration::from_secs(15), async || local.metrics(0).await.ok()?.find(&line)).await
+        };
+        reports(1).await.map_err(|error| error.context(what))?;
+        authority.write(&file, &server, &authority.revoking(&[REVOKED], 2999)?)?;
+        reports(0).await?;
     }
     local.stop().await
 }

@@ -3,6 +3,8 @@
 //! Invariant: a set of files that cannot be used leaves the former one in use, and does not affect the listener's other
 //! certificates. Connections keep the certificate that they began with.
 
+mod revocation;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use self::revocation::Lists;
 use super::tickets::Tickets;
 
 /// Interval between reads of the folder.
@@ -87,6 +90,7 @@ struct Present {
 struct Material {
     files: Files,
     config: Arc<ServerConfig>,
+    lists: Lists,
     /// First certificate of the chain.
     own: CertificateDer<'static>,
     /// SHA-256 of the certificate.
@@ -114,7 +118,7 @@ pub struct CertificateStatus {
     pub fingerprint: String,
     /// Earliest end of the validity of a certificate, in seconds since the Unix epoch; 0 if there is none.
     pub not_after: i64,
-    /// Why the files are not used; empty if they are.
+    /// Why files are not used, or why a revocation list is not valid; empty if all is well.
     pub problem: String,
 }
 
@@ -155,10 +159,11 @@ impl Certificate {
             let problem = slot.present.load().problem.clone()?;
             Some(if number == 0 { problem } else { format!("additional certificate {number}: {problem}") })
         };
+        let of_lists = slots.iter().filter_map(Slot::used).find_map(|used| used.lists.problem());
         CertificateStatus {
             fingerprint: slots.first().and_then(Slot::used).map(|used| used.fingerprint.clone()).unwrap_or_default(),
             not_after: slots.iter().filter_map(Slot::used).map(|used| used.not_after).min().unwrap_or_default(),
-            problem: slots.iter().enumerate().filter_map(problem).collect::<Vec<_>>().join("; "),
+            problem: slots.iter().enumerate().filter_map(problem).chain(of_lists).collect::<Vec<_>>().join("; "),
         }
     }
 
@@ -273,7 +278,8 @@ impl Files {
             // A resumed session is not verified again, so that one with a revoked certificate would go on.
             config.send_tls13_tickets = 0;
         }
-        Ok(Material { files: self, config: Arc::new(config), own, fingerprint, not_after })
+        let lists = Lists::examine(&self.revoked, &self.client_ca);
+        Ok(Material { files: self, lists, config: Arc::new(config), own, fingerprint, not_after })
     }
 
     fn verifier(&self, client_auth: ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
