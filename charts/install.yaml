@@ -42,6 +42,218 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
+  name: mqttaccessreviews.covey.io
+spec:
+  group: covey.io
+  names:
+    categories:
+    - covey
+    kind: MqttAccessReview
+    plural: mqttaccessreviews
+    shortNames:
+    - mqr
+    singular: mqttaccessreview
+  scope: Namespaced
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.username
+      name: Username
+      type: string
+    - jsonPath: .status.allowed
+      name: Allowed
+      type: boolean
+    - jsonPath: .status.affectedClients
+      name: Affected
+      type: integer
+    - jsonPath: .status.explanation
+      name: Explanation
+      type: string
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: >-
+          Asks the brokers whether a client may publish or subscribe, by which rule, and
+          which connected clients other rules would affect. It changes nothing, and the
+          operator deletes it after five minutes.
+        properties:
+          spec:
+            description: The question.
+            properties:
+              action:
+                description: What the client asks for.
+                enum:
+                - Publish
+                - Subscribe
+                type: string
+              address:
+                default: ""
+                description: IP address of the client, for bans and rows of the database that name addresses.
+                maxLength: 45
+                type: string
+              clientId:
+                default: ""
+                description: >-
+                  Client id that the client sends. Needed if the user has a clientIdPattern, or
+                  rules that depend on it.
+                maxLength: 1024
+                type: string
+              clusterRef:
+                description: The MqttCluster to ask, in the same namespace.
+                properties:
+                  name:
+                    description: Name of the MqttCluster.
+                    maxLength: 63
+                    minLength: 1
+                    pattern: ^[-a-z0-9]+$
+                    type: string
+                required:
+                - name
+                type: object
+              proposedRules:
+                description: "At most 32 rules to try in place of the user's own. Those of MqttAcls stay. Absent: the rules in force."
+                items:
+                  description: "Allows or denies actions on topics. Rules have no order: a deny wins over any allow, and what no rule allows is denied."
+                  properties:
+                    allow:
+                      description: Actions that this rule allows.
+                      items:
+                        description: Action that a rule applies to.
+                        enum:
+                        - Publish
+                        - Subscribe
+                        type: string
+                      maxItems: 2
+                      minItems: 1
+                      type: array
+                      x-kubernetes-list-type: set
+                    deny:
+                      description: Actions that this rule denies. A deny wins over every allow.
+                      items:
+                        description: Action that a rule applies to.
+                        enum:
+                        - Publish
+                        - Subscribe
+                        type: string
+                      maxItems: 2
+                      minItems: 1
+                      type: array
+                      x-kubernetes-list-type: set
+                    maxQos:
+                      description: "Highest QoS that the rule applies to, 0 to 2. Absent: every QoS."
+                      maximum: 2.0
+                      minimum: 0.0
+                      type: integer
+                    retain:
+                      description: "Retain flag of the messages that the rule applies to. Absent: both."
+                      type: boolean
+                    topics:
+                      description: >-
+                        Topic filters, 1 to 32. `+` matches one level, a final `#` all further levels.
+                        `{username}` and `{clientId}` stand for one whole level.
+                      items:
+                        maxLength: 512
+                        minLength: 1
+                        type: string
+                        x-kubernetes-validations:
+                        - message: a topic cannot contain NUL
+                          rule: "!self.contains('\\u0000')"
+                        - message: "# must be the last level and stand alone: write plant/#, not plant/#/x or plant#"
+                          rule: "!self.matches('[^/]#|#[^/]|#/')"
+                        - message: "+ must stand alone in its level: write plant/+/state, not plant/line+/state"
+                          rule: "!self.matches('[^/][+]|[+][^/]')"
+                        - message: "{username} must stand alone in its level: write user/{username}/in, not user/x{username}/in"
+                          rule: "!self.matches('[^/][{]username[}]|[{]username[}][^/]')"
+                        - message: "{clientId} must stand alone in its level: write client/{clientId}/in, not client/x{clientId}/in"
+                          rule: "!self.matches('[^/][{]clientId[}]|[{]clientId[}][^/]')"
+                      maxItems: 32
+                      minItems: 1
+                      type: array
+                  required:
+                  - topics
+                  type: object
+                  x-kubernetes-validations:
+                  - message: a rule has either allow or deny, with a list of Publish and Subscribe
+                    rule: has(self.allow) != has(self.deny)
+                  - message: "clients cannot publish to $share: name the topic itself, without $share/<name>/"
+                    rule: "!(has(self.allow) && self.allow.exists(a, a == 'Publish') || has(self.deny) && self.deny.exists(a, a == 'Publish')) || !self.topics.exists(t, t == '$share' || t.startsWith('$share/'))"
+                  - message: "a shared subscription is checked against its filter: leave out $share/<name>/"
+                    rule: >-
+                      has(self.allow) && self.allow.exists(a, a == 'Publish') || has(self.deny) &&
+                      self.deny.exists(a, a == 'Publish') || !self.topics.exists(t, t == '$share' ||
+                      t.startsWith('$share/'))
+                  - message: "retain applies to published messages: it needs Publish among the actions"
+                    rule: "!has(self.retain) || has(self.allow) && self.allow.exists(a, a == 'Publish') || has(self.deny) && self.deny.exists(a, a == 'Publish')"
+                  - message: "a deny of Subscribe holds for every QoS: leave out maxQos, or deny Publish in a rule of its own"
+                    rule: "!has(self.maxQos) || !has(self.deny) || !self.deny.exists(a, a == 'Subscribe')"
+                maxItems: 32
+                type: array
+              qos:
+                default: 0
+                description: QoS of the publish or the subscription, 0 to 2; default 0.
+                maximum: 2.0
+                minimum: 0.0
+                type: integer
+              retain:
+                default: false
+                description: Whether the publish has the RETAIN flag. Default false.
+                type: boolean
+              topic:
+                description: Topic name to publish to, or topic filter to subscribe to.
+                maxLength: 1024
+                minLength: 1
+                type: string
+              username:
+                description: "User name that the client sends: that of an MqttUser, or of a user in the database. Empty: a client without one."
+                maxLength: 256
+                type: string
+            required:
+            - action
+            - clusterRef
+            - topic
+            - username
+            type: object
+          status:
+            description: The answer. It is given once for each generation of the spec.
+            properties:
+              affectedClientIds:
+                description: Their client ids, at most 20 from each broker.
+                items:
+                  type: string
+                type: array
+              affectedClients:
+                description: >-
+                  Connected clients of the user with a subscription that proposedRules do not
+                  allow in full. Absent without proposedRules.
+                minimum: 0.0
+                type: integer
+              allowed:
+                description: Whether every broker that answered allows it. Absent if none answered.
+                type: boolean
+              explanation:
+                default: ""
+                description: >-
+                  The rule that decides, and the brokers that did not answer; or why there is no
+                  answer.
+                type: string
+              observedGeneration:
+                description: Generation of the spec that was answered.
+                format: int64
+                type: integer
+            type: object
+        required:
+        - spec
+        title: MqttAccessReview
+        type: object
+    served: true
+    storage: true
+    subresources:
+      status: {}
+---
+# Generated from the types by `cargo run -p covey-crds --example generate`; do not edit.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
   name: mqttacls.covey.io
 spec:
   group: covey.io
@@ -1137,6 +1349,20 @@ spec:
                     tls:
                       description: Certificates, for the protocols mqtts and wss.
                       properties:
+                        additionalSecretNames:
+                          description: >-
+                            Names of up to 7 more Secrets of type kubernetes.io/tls, for other host names.
+                            A client gets the first certificate that is valid for the name that it asks for
+                            (SNI), and otherwise that of secretName.
+                          items:
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                          maxItems: 7
+                          type: array
+                          x-kubernetes-validations:
+                          - message: tls.additionalSecretNames must be names of Secrets
+                            rule: self.all(name, name.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'))
                         clientAuth:
                           default: None
                           description: "Whether clients present a certificate: None (the default), Optional (a wrong one is refused) or Required. A client whose certificate names an MqttUser with authentication.x509 needs no password."
@@ -1249,6 +1475,29 @@ spec:
                   topicAliasMaximum: 32
                 description: Limits of MQTT connections and messages. A change rolls the pods.
                 properties:
+                  flapping:
+                    description: "Bans clients that connect again and again; {} takes the defaults. Absent: no such bans."
+                    properties:
+                      ban:
+                        default: 5m
+                        description: How long that broker refuses the client, 1s to 1h; default 5m.
+                        maxLength: 20
+                        type: string
+                        x-kubernetes-validations:
+                        - message: must be a duration in whole seconds such as 90s, 10m or 1h30m
+                          rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,9}s)?$') && size(self) > 0
+                      connectsPerMinute:
+                        default: 15
+                        description: >-
+                          Connections that one client id of a user may open to one broker in a minute, 1
+                          to 10000; default 15. The next attempt begins the ban.
+                        maximum: 10000.0
+                        minimum: 1.0
+                        type: integer
+                    type: object
+                    x-kubernetes-validations:
+                    - message: mqtt.flapping.ban must be between 1s and 1h
+                      rule: "!self.ban.matches('^([0-9]+[hms])+$') || duration(self.ban) >= duration('1s') && duration(self.ban) <= duration('1h')"
                   maxConnectionsPerNode:
                     default: 20000
                     description: >-
@@ -2253,8 +2502,8 @@ spec:
                 with proxy, brokers also listen on the port of each listener plus 10000, which
                 must be free and at most 65535, and no listener can be called proxy-metrics
               rule: "!has(self.proxy) || self.listeners.all(a, a.port <= 55535 && a.name != 'proxy-metrics' && self.listeners.all(b, b.port != a.port + 10000))"
-            - message: "proxy.terminateTls must name listeners with tls and without tls.clientAuth: brokers would not see the certificates of clients"
-              rule: "!has(self.proxy) || !has(self.proxy.terminateTls) || self.proxy.terminateTls.all(name, self.listeners.exists(a, a.name == name && has(a.tls) && a.tls.clientAuth == 'None'))"
+            - message: "proxy.terminateTls must name listeners with tls, with one certificate, and without tls.clientAuth: brokers would not see the certificates of clients"
+              rule: "!has(self.proxy) || !has(self.proxy.terminateTls) || self.proxy.terminateTls.all(name, self.listeners.exists(a, a.name == name && has(a.tls) && a.tls.clientAuth == 'None' && (!has(a.tls.additionalSecretNames) || size(a.tls.additionalSecretNames) == 0)))"
             - message: >-
                 with proxy.terminateTls, brokers listen on the port of the listener plus 20000,
                 which must be free and at most 65535
@@ -2975,6 +3224,32 @@ spec:
                 required:
                 - targetNamespaces
                 type: object
+              quotas:
+                description: >-
+                  Limits for all clients of the user together, which each broker counts for
+                  itself. A change takes effect without a restart.
+                properties:
+                  bytesPerSecond:
+                    description: "Bytes per second that they may publish to one broker, at least 1Ki. Default: any number."
+                    maxLength: 20
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
+                  connections:
+                    description: "Clients that may be connected to one broker, 1 to 1000000. Further ones are refused with 0x97; a lower number disconnects none. Default: any number."
+                    maximum: 1000000.0
+                    minimum: 1.0
+                    type: integer
+                  publishesPerSecond:
+                    description: "Messages per second that they may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number."
+                    maximum: 1000000.0
+                    minimum: 1.0
+                    type: integer
+                type: object
+                x-kubernetes-validations:
+                - message: quotas.bytesPerSecond must be at least 1Ki
+                  rule: "!has(self.bytesPerSecond) || !string(self.bytesPerSecond).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerSecond)).compareTo(quantity('1Ki')) >= 0"
               username:
                 description: "MQTT user name. Default: the name of this object. Cannot change. If several MqttUsers of a cluster have it, the oldest one keeps it."
                 maxLength: 256
@@ -3129,8 +3404,12 @@ rules:
   resources: [mqttclusters, mqttusers, mqttacls]
   verbs: [get, list, watch]
 - apiGroups: [covey.io]
-  resources: [mqttclusters/status, mqttusers/status, mqttacls/status]
+  resources: [mqttclusters/status, mqttusers/status, mqttacls/status, mqttaccessreviews/status]
   verbs: [update]
+# A review is deleted five minutes after it was made.
+- apiGroups: [covey.io]
+  resources: [mqttaccessreviews]
+  verbs: [list, watch, delete]
 # The owner references of children set blockOwnerDeletion. With OwnerReferencesPermissionEnforcement (OpenShift) the API
 # server requires this permission to write such a reference. The operator sets no finalizers.
 - apiGroups: [covey.io]
@@ -3195,7 +3474,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-view: "true"
 rules:
 - apiGroups: [covey.io]
-  resources: [mqttclusters, mqttclusters/status, mqttusers, mqttusers/status, mqttacls, mqttacls/status]
+  resources: [mqttclusters, mqttclusters/status, mqttusers, mqttusers/status, mqttacls, mqttacls/status, mqttaccessreviews]
   verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -3209,7 +3488,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
 rules:
 - apiGroups: [covey.io]
-  resources: [mqttclusters, mqttclusters/scale, mqttusers, mqttacls]
+  resources: [mqttclusters, mqttclusters/scale, mqttusers, mqttacls, mqttaccessreviews]
   verbs: [get, list, watch, create, update, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -3225,7 +3504,7 @@ rules:
   resources: [mqttclusters, mqttclusters/status, mqttusers/status, mqttacls/status]
   verbs: [get, list, watch]
 - apiGroups: [covey.io]
-  resources: [mqttusers, mqttacls]
+  resources: [mqttusers, mqttacls, mqttaccessreviews]
   verbs: [get, list, watch, create, update, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -667,6 +667,27 @@ groups:
       summary: >-
         Broker {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
         is short of file descriptors
+  - alert: MqttCertificateUnusable
+    expr: >-
+      max by (namespace, mqtt_cluster, listener)
+      (mqtt_broker_tls_certificate_unusable) == 1
+    for: 5m
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        A Secret of listener {{ $labels.listener }} is missing, damaged or expired.
+        Running brokers keep the former certificate until they restart.
+      runbook_url: >-
+        https://github.com/covey-io/covey/blob/main/docs/runbook/MqttCertificateUnusable.md
+      summary: >-
+        Brokers of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} cannot use a
+        certificate ({{ $labels.listener }})
   - alert: MqttCertificateExpiring
     expr: >-
       (min by (namespace, mqtt_cluster, listener)

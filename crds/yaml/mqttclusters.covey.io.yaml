@@ -820,6 +820,20 @@ spec:
                     tls:
                       description: Certificates, for the protocols mqtts and wss.
                       properties:
+                        additionalSecretNames:
+                          description: >-
+                            Names of up to 7 more Secrets of type kubernetes.io/tls, for other host names.
+                            A client gets the first certificate that is valid for the name that it asks for
+                            (SNI), and otherwise that of secretName.
+                          items:
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                          maxItems: 7
+                          type: array
+                          x-kubernetes-validations:
+                          - message: tls.additionalSecretNames must be names of Secrets
+                            rule: self.all(name, name.matches('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'))
                         clientAuth:
                           default: None
                           description: "Whether clients present a certificate: None (the default), Optional (a wrong one is refused) or Required. A client whose certificate names an MqttUser with authentication.x509 needs no password."
@@ -1959,8 +1973,8 @@ spec:
                 with proxy, brokers also listen on the port of each listener plus 10000, which
                 must be free and at most 65535, and no listener can be called proxy-metrics
               rule: "!has(self.proxy) || self.listeners.all(a, a.port <= 55535 && a.name != 'proxy-metrics' && self.listeners.all(b, b.port != a.port + 10000))"
-            - message: "proxy.terminateTls must name listeners with tls and without tls.clientAuth: brokers would not see the certificates of clients"
-              rule: "!has(self.proxy) || !has(self.proxy.terminateTls) || self.proxy.terminateTls.all(name, self.listeners.exists(a, a.name == name && has(a.tls) && a.tls.clientAuth == 'None'))"
+            - message: "proxy.terminateTls must name listeners with tls, with one certificate, and without tls.clientAuth: brokers would not see the certificates of clients"
+              rule: "!has(self.proxy) || !has(self.proxy.terminateTls) || self.proxy.terminateTls.all(name, self.listeners.exists(a, a.name == name && has(a.tls) && a.tls.clientAuth == 'None' && (!has(a.tls.additionalSecretNames) || size(a.tls.additionalSecretNames) == 0)))"
             - message: >-
                 with proxy.terminateTls, brokers listen on the port of the listener plus 20000,
                 which must be free and at most 65535

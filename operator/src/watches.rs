@@ -148,6 +148,7 @@ impl Watches {
         vec![
             child(ApiResource::erase::<StatefulSet>(&())),
             child(ApiResource::erase::<Deployment>(&())),
+            child(ApiResource::erase::<DaemonSet>(&())),
             child(ApiResource::erase::<Service>(&())),
             child(ApiResource::erase::<ConfigMap>(&())),
             child(ApiResource::erase::<PodDisruptionBudget>(&())),

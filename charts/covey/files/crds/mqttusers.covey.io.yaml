@@ -291,6 +291,32 @@ spec:
                 required:
                 - targetNamespaces
                 type: object
+              quotas:
+                description: >-
+                  Limits for all clients of the user together, which each broker counts for
+                  itself. A change takes effect without a restart.
+                properties:
+                  bytesPerSecond:
+                    description: "Bytes per second that they may publish to one broker, at least 1Ki. Default: any number."
+                    maxLength: 20
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
+                  connections:
+                    description: "Clients that may be connected to one broker, 1 to 1000000. Further ones are refused with 0x97; a lower number disconnects none. Default: any number."
+                    maximum: 1000000.0
+                    minimum: 1.0
+                    type: integer
+                  publishesPerSecond:
+                    description: "Messages per second that they may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number."
+                    maximum: 1000000.0
+                    minimum: 1.0
+                    type: integer
+                type: object
+                x-kubernetes-validations:
+                - message: quotas.bytesPerSecond must be at least 1Ki
+                  rule: "!has(self.bytesPerSecond) || !string(self.bytesPerSecond).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerSecond)).compareTo(quantity('1Ki')) >= 0"
               username:
                 description: "MQTT user name. Default: the name of this object. Cannot change. If several MqttUsers of a cluster have it, the oldest one keeps it."
                 maxLength: 256

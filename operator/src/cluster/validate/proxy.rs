@@ -77,8 +77,8 @@ fn check_listeners(spec: &MqttClusterSpec, proxy: &Proxy, problems: &mut Problem
             .terminate_tls
             .iter()
             .all(|name| named(name).and_then(|listener| listener.tls.as_ref()).is_some_and(can_end)),
-        "proxy.terminateTls must name listeners with tls, with one certificate, and without tls.clientAuth: brokers would not see the \
-         certificates of clients",
+        "proxy.terminateTls must name listeners with tls, with one certificate, and without tls.clientAuth: brokers \
+         would not see the certificates of clients",
     );
     problems.expect(
         proxy.terminate_tls.iter().filter_map(named).all(|listener| is_free(spec, listener, DISTANCE_WITHOUT_TLS)),

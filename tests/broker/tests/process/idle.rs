@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use covey_tests::crowd::allow_many_sockets;
 use covey_tests::local::{Local, free_ports};
 use covey_tests::{Result, wait};
 use futures::{SinkExt as _, StreamExt as _, TryStreamExt as _};
@@ -13,9 +14,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_tungstenite::tungstenite::Message;
 
+use super::folder;
 use super::listeners::{Authority, LISTENERS, web_socket};
 use super::memory::memory;
-use super::{allow_many_sockets, folder};
 
 /// MQTT 3.1.1 with Clean Session, without keep alive and client id.
 const CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";

@@ -28,7 +28,6 @@ mod users;
 use std::path::{Path, PathBuf};
 
 use covey_tests::Result;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tempfile::TempDir;
 
 /// Returns the path of the example in the README.
@@ -54,12 +53,6 @@ impl Folder {
 async fn folder() -> Result<Folder> {
     let alone = ALONE.lock().await;
     Ok(Folder { folder: tempfile::Builder::new().prefix("covey-test-").tempdir()?, _alone: alone })
-}
-
-/// Lets this process, and the brokers that it starts afterwards, open as many sockets as the system permits.
-fn allow_many_sockets() -> Result<()> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
 }
 
 /// Returns the manifest of a Secret `prod-tls` with a certificate and its key, as a document that follows others.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use covey_tests::client::{Client, Options};
+use covey_tests::crowd::allow_many_sockets;
 use covey_tests::local::{Local, free_ports};
 use covey_tests::{Result, wait};
 use tokio::task::JoinSet;
@@ -14,9 +15,9 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use super::attacks::{Attack, Target};
 use super::probe::Probe;
 use super::{LATENCY_SLACK_BESIDE_OTHERS, RETURNED_AFTER, SECONDS, duration, target};
+use crate::folder;
 use crate::listeners::Authority;
 use crate::memory::memory;
-use crate::{allow_many_sockets, folder};
 
 const ATTACKS: [Attack; 7] = [
     Attack::Silence,
