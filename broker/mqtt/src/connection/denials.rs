@@ -60,7 +60,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Returns whether the client has a will that the rules in force deny, and counts it as dropped then.
     pub(super) fn discards_will(&mut self) -> bool {
         let Some(will) = self.will.take() else { return false };
-        let user = self.context.guard.refresh(&self.principal, &self.client_id).ok_or(Denied { rule: None, acl: None });
+        let user = self.context.guard.refresh(&self.principal, &self.client_id);
+        // A user of another source is also gone when an `MqttUser` takes its name, or a cache is full. Its last rules decide.
+        let user = user.or_else(|| (!self.principal.is_in_document()).then(|| self.principal.clone()));
+        let user = user.ok_or(Denied { rule: None, acl: None });
         let Err(denied) = user.and_then(|user| will.check(&*user, &self.client_id)) else { return false };
         self.log_denial("will", &will.topic, &denied);
         self.context.observer.dropped_not_allowed(will.qos);

@@ -203,9 +203,8 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     tracing::Span::current().record("client_id", tracing::field::display(client_id.escape_debug()));
     // Subscribed before the rules are read, so that no change of them is missed.
     let revision = context.guard.revision();
-    let admitted_under = *revision.borrow();
     let (principal, last_data) = handshake.authenticate(connect, &client_id, context).await?;
-    let slot = take_slot()?;
+    let (slot, admitted_under) = (take_slot()?, *revision.borrow());
     let (will, seat) = check_user(connect, &*principal, &client_id, context)?;
     let (expiry, accepts) = (session_expiry(connect, assigned, limits), Accepts::of(connect));
     let will_delay = connect.will.as_ref().and_then(|will| will.properties.will_delay_interval).unwrap_or(0);
@@ -222,7 +221,8 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         access_revision: principal.is_in_document().then_some(admitted_under),
     };
     let connected = context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
-    if let Some(flapping) = context.flapping.as_ref().filter(|_| !assigned) {
+    // Anybody can connect under the id of an anonymous client, and could have it banned.
+    if let Some(flapping) = context.flapping.as_ref().filter(|_| !assigned && !principal.name().is_empty()) {
         flapping.count(principal.name(), &client_id);
     }
     let present = connected.session_present && !connect.clean_start;

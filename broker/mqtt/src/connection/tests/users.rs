@@ -72,6 +72,9 @@ async fn a_flapping_client_is_banned_for_a_time_and_only_by_its_own_connections(
         assert_eq!(visit(&bench, ann("c")).await, ReasonCode::ServerUnavailable);
     }
     bench.fake.set(|state| state.refuse = None);
+    for _ in 0..4 {
+        assert_eq!(visit(&bench, connect(V5)).await, ReasonCode::Success, "anonymous clients are not counted");
+    }
     for pause in [0, 0, 60, 0] {
         sleep(pause * SECOND).await;
         assert_eq!(visit(&bench, ann("c")).await, ReasonCode::Success);
