@@ -11,7 +11,7 @@ use std::time::Duration;
 use covey_crds::MqttAcl;
 use futures::FutureExt as _;
 use futures::StreamExt as _;
-use futures::future::{BoxFuture, join_all, join4};
+use futures::future::{BoxFuture, join, join_all, join3};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::runtime::controller::{Action, Config, applier};
 use kube::runtime::reflector::{ObjectRef, Store};
@@ -131,14 +131,13 @@ fn controllers(
         let of_cluster = |cluster| reconcile_cluster(cluster, Arc::clone(&context)).boxed();
         let of_user = |user| reconcile_user(user, Arc::clone(&context), Arc::clone(&watches)).boxed();
         let of_copy = |copy| reconcile_copy(copy, Arc::clone(&context)).boxed();
-        let working = join4(
+        let working = join3(
             control(clusters, of_cluster, concurrency, &shutdown),
             control(users, of_user, concurrency, &shutdown),
             control(copies, of_copy, concurrency, &shutdown),
-            shutdown.run_until_cancelled(reviews),
         );
         tokio::select! {
-            () = readable.then(|()| following) => {}
+            _ = readable.then(|()| join(following, reviews)) => {}
             _ = working => {}
         }
     };

@@ -140,9 +140,10 @@ impl Source<'_> {
             }
             only_rules &= before.zip(all.user(key)).is_some_and(|(before, now)| is_same_but_for_rules(before, now));
         }
-        // A Secret that is older than its user was reported before anything pointed to this cluster.
+        // A Secret that is older than its user was reported before anything pointed to this cluster. A copy of it may be from
+        // a former user of that name.
         let of_users = users.iter().filter_map(|key| credentials::secret_key(all.user(key)?));
-        secrets.extend(of_users.filter(|key| !all.secrets.contains_key(key)));
+        secrets.extend(of_users.filter(|key| !only_rules || !all.secrets.contains_key(key)));
         all.edited = (only_rules && secrets.is_empty()).then(|| users.into_iter().collect());
         let read: Vec<_> = secrets.iter().map(|key| self.secret(key)).collect();
         let read = some_at_a_time(read).await?;

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use axum::http::Response;
 use covey_operator::{Options, run_with};
+use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
-use kube::api::{Patch, PatchParams};
+use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use kube::client::Body;
 use serde_json::json;
 use tokio::time::timeout;
@@ -15,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::interruptions::through;
 use super::passes::{create_cluster, create_user, document};
+use super::process::Process;
 use super::{clusters, started, until, users};
 
 /// Less than the time between two regular passes, which would find the change too.
@@ -68,4 +70,32 @@ async fn neither_failing_watches_nor_a_stream_of_changes_delay_a_new_user() {
     }
     shutdown.cancel();
     operator.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_user_that_is_created_again_does_not_get_a_password_that_was_deleted_meanwhile() {
+    let server = started().await;
+    let (client, now) = (&server.client, DeleteParams::default());
+    let secrets = Api::<Secret>::namespaced(client.clone(), "default");
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "stringData": {"password": "former"},
+        "metadata": {"name": "own", "labels": {"covey.io/user": "ann"}}});
+    secrets.patch("own", &PatchParams::apply("test"), &Patch::Apply(secret)).await.unwrap();
+    create_cluster(client, json!({"replicas": 1})).await;
+    let spec = json!({"authentication": {"password": {"secretRef": {"name": "own"}}}});
+    create_user(client, "ann", spec.clone()).await;
+    let _operator = Process::start(&server, "operator");
+    let has_status = async || users(client).get("ann").await.unwrap().status.is_some();
+    until("the status", has_status).await;
+    until("the first pass", async || clusters(client).get("prod").await.unwrap().status.is_some()).await;
+    until("the user", async || document(client).await.user("ann").is_some()).await;
+    users(client).delete("ann", &now).await.unwrap();
+    until("its removal", async || document(client).await.user("ann").is_none()).await;
+    secrets.delete("own", &now).await.unwrap();
+    // A pass in between, so that the operator has seen the Secret go while it had no user.
+    create_user(client, "bob", json!({})).await;
+    until("another user", async || document(client).await.user("bob").is_some()).await;
+    create_user(client, "ann", spec).await;
+    until("the new status", has_status).await;
+    assert!(document(client).await.user("ann").is_none());
 }
