@@ -57,11 +57,16 @@ func TestTeams(t *testing.T) {
 	if out := s.documented("teams", "kubectl auth can-i create mqttusers.covey.io"); strings.TrimSpace(out) != "yes" {
 		s.Errorf("a member of the group may not create users: %s", out)
 	}
-	s.uninstall(systemNamespace)
 	for _, team := range []string{"press", "paint"} {
 		s.documented("teams", "kubectl create namespace "+team)
 		s.Cleanup(func() { s.kubectl("delete", "namespace", team, "--timeout=60s") })
 	}
+	s.create()
+	s.user("worker", insider)
+	for _, start := range []string{"label namespace press", "patch mqu worker", "wait mqu worker", "get secret iot.worker-mqtt"} {
+		s.documented("teams", "kubectl "+start)
+	}
+	s.uninstall(systemNamespace)
 	s.documented("teams", "helm install covey charts/covey -n covey-system")
 	s.testChart()
 	// The exit code of `can-i` is that of its answer.
