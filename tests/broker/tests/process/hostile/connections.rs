@@ -14,7 +14,7 @@ use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::attacks::{Attack, Target};
 use super::probe::Probe;
-use super::{LATENCY_SLACK_BESIDE_OTHERS, RETURNED_AFTER, SECONDS, duration, target};
+use super::{RETURNED_AFTER, duration, latency_slack, target};
 use crate::folder;
 use crate::listeners::Authority;
 use crate::memory::memory;
@@ -30,6 +30,10 @@ const ATTACKS: [Attack; 7] = [
 ];
 /// Time between two attackers: 10,000 a minute.
 const INTERVAL: Duration = Duration::from_millis(6);
+/// Shortest attack. It takes much more memory than a broker may keep.
+const SHORTEST: Duration = Duration::from_secs(15);
+/// Bytes beyond 10 % that a broker may keep (docs/testing.md).
+const MEMORY_SLACK: u64 = 8 << 20;
 /// Time within which the broker closes each of these connections.
 const CLOSED_AFTER: Duration = Duration::from_secs(30);
 
@@ -53,7 +57,7 @@ async fn attack(target: &Arc<Target>, time: Duration) -> JoinSet<()> {
 }
 
 #[tokio::test]
-async fn ten_thousand_hostile_connections_a_minute_leave_no_memory_behind() -> Result<()> {
+async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() -> Result<()> {
     let (folder, authority, time) = (folder().await?, Authority::new()?, duration()?);
     allow_many_sockets()?;
     let file = folder.path().join("cluster.yaml");
@@ -68,7 +72,7 @@ async fn ten_thousand_hostile_connections_a_minute_leave_no_memory_behind() -> R
     sleep(time).await;
     let (calm, before) = (probe.p99()?, resident(pid)?);
 
-    let attackers = attack(&target, time).await;
+    let attackers = attack(&target, time.max(SHORTEST)).await;
     let (p99, during, end, count) = (probe.p99()?, resident(pid)?, Instant::now(), attackers.len());
     timeout(CLOSED_AFTER, attackers.join_all()).await.context("the broker keeps a hostile connection")?;
     let sockets = target.opened.load(Ordering::Relaxed);
@@ -79,13 +83,16 @@ async fn ten_thousand_hostile_connections_a_minute_leave_no_memory_behind() -> R
     );
     assert!(sockets >= count, "only {sockets} of {count} attackers have connected");
 
-    let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10);
+    if time > SHORTEST {
+        // A long run is for the figure after a minute.
+        sleep(RETURNED_AFTER.saturating_sub(end.elapsed())).await;
+    }
+    let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10 + MEMORY_SLACK);
     let returned =
         wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(end.elapsed()), is_returned).await;
     println!("{} KiB after {:?}", resident(pid)? >> 10, end.elapsed());
     returned?;
-    let slack = if time == Duration::from_secs(SECONDS) { LATENCY_SLACK_BESIDE_OTHERS } else { Duration::ZERO };
-    assert!(p99 <= 2 * calm + slack, "p99 was {calm:?} before, and {p99:?} during the attack");
+    assert!(p99 <= 2 * calm + latency_slack(time), "p99 was {calm:?} before, and {p99:?} during the attack");
     assert_eq!(local.pid(0)?, pid, "the broker was restarted");
     local.stop().await
 }

@@ -66,6 +66,11 @@ fn duration() -> Result<Duration> {
     Ok(Duration::from_secs(seconds.context("COVEY_TEST_ATTACK_SECONDS is a number")?))
 }
 
+/// Returns the time beyond the doubled p99 for attacks of this duration.
+fn latency_slack(time: Duration) -> Duration {
+    if time == Duration::from_secs(SECONDS) { LATENCY_SLACK_BESIDE_OTHERS } else { LATENCY_SLACK }
+}
+
 /// Finds the ways to the listeners of broker 0.
 async fn target(local: &Local, authority: &Authority) -> Result<Target> {
     let mut target =
@@ -122,15 +127,13 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
     let (calm, before, log_before) = (probe.p99()?, resident(pid)?, log_bytes(&local).await?);
     println!("before: p99 {calm:?}, {} MiB", before >> 20);
 
-    let is_ordinary = time == Duration::from_secs(SECONDS);
-    let slack = if is_ordinary { LATENCY_SLACK_BESIDE_OTHERS } else { LATENCY_SLACK };
     let mut late = vec![];
     for (attack, attackers) in ATTACKS {
         let sockets = run(attack, attackers, &target, time).await;
         let p99 = probe.p99().with_context(|| format!("during {attack:?}"))?;
         println!("{attack:?}: {sockets} sockets, p99 {p99:?}, {} MiB afterwards", resident(pid)? >> 20);
         assert!(sockets >= attackers, "{attack:?}: only {sockets} of {attackers} attackers have connected");
-        if p99 > 2 * calm + slack {
+        if p99 > 2 * calm + latency_slack(time) {
             late.push((attack, p99));
         }
     }
