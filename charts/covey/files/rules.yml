@@ -697,8 +697,8 @@ groups:
     threshold: 0.8
   - alert: MqttCertificateUnusable
     expr: >-
-      max by (namespace, mqtt_cluster, listener)
-      (mqtt_broker_tls_certificate_unusable) == 1
+      sum by (namespace, mqtt_cluster, listener)
+      (mqtt_broker_tls_certificate_unusable) > 0
     for: 5m
     labels:
       kubernetes_operator_part_of: covey
@@ -708,9 +708,7 @@ groups:
       dashboard_url: >-
         /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
         $labels.mqtt_cluster }}
-      description: >-
-        A Secret of listener {{ $labels.listener }} is missing, damaged or expired.
-        Running brokers keep the former certificate until they restart.
+      description: "{{ $value }} brokers find a Secret of listener {{ $labels.listener }} missing, damaged or expired. They keep the former certificate until they restart."
       runbook_url: >-
         https://github.com/covey-io/covey/blob/main/docs/runbook/MqttCertificateUnusable.md
       summary: >-

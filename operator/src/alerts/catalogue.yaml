@@ -887,9 +887,9 @@ alerts:
   severity: warning
   for: 5m
   expr: >-
-    max by (namespace, mqtt_cluster, listener) (mqtt_broker_tls_certificate_unusable) == 1
+    sum by (namespace, mqtt_cluster, listener) (mqtt_broker_tls_certificate_unusable) > 0
   summary: Brokers of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} cannot use a certificate ({{ $labels.listener }})
-  description: 'A Secret of listener {{ $labels.listener }} is missing, damaged or expired. Running brokers keep the former certificate until they restart.'
+  description: '{{ $value }} brokers find a Secret of listener {{ $labels.listener }} missing, damaged or expired. They keep the former certificate until they restart.'
   meaning: >-
     A Secret that listeners[].tls names is missing or cannot be parsed, its key does not belong to its certificate, or its new
     certificate has expired. Brokers go on with what they loaded before. They have it in memory only. Or a revocation
