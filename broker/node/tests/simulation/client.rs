@@ -1,0 +1,362 @@
+//! Clients that keep to MQTT: they repeat what has no answer, and move between nodes by chance or when they lose patience.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use covey_codec::packet::PublishProperties;
+use covey_codec::{ProtocolVersion, QoS};
+use covey_mqtt::session::{ConnectRequest, Message};
+use tokio::sync::mpsc::error::TryRecvError;
+
+use crate::connection::{Connection, FromNode, ToNode, text};
+use crate::history::{Event, MessageId, Received, SessionId, count, next_number, record};
+use crate::machine::Machine;
+use crate::scheduler::now;
+
+/// Name of the count of CONNECT, PUBLISH, SUBSCRIBE and UNSUBSCRIBE packets that were answered with success.
+pub(crate) const OPERATIONS: &str = "client operations";
+/// The clients below this number publish.
+pub(crate) const PUBLISHERS: usize = 4;
+/// Filter that only connections ask for whose session was taken over.
+pub(crate) const FORMER_FILTER: &str = "former";
+/// Filter of the [`Role::Reader`].
+pub(crate) const EVERYTHING: &str = "#";
+/// Topics of each publisher. The messages of the first are retained.
+const TOPICS: usize = 3;
+/// Most incomplete publishes of a publisher.
+const WINDOW: usize = 6;
+/// Longest time between two turns of a client, in milliseconds.
+const SLEEP_MS: u64 = 40;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// Publishes to topics of its own.
+    Publisher,
+    /// Subscribes to the topics of publishers and leaves them again.
+    Subscriber,
+    /// The same with a transient session.
+    Visitor,
+    /// Subscribes to the wills, which are retained, and replaces each one that it gets.
+    Watcher,
+    /// Stays with one node and publishes what matches nothing, so that only the lease holds its acknowledgements back.
+    Loner,
+    /// Reads all retained messages at the end.
+    Reader,
+}
+
+/// Relative rate at which clients begin operations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// They only complete what they have begun.
+    Finish = 0,
+    Calm = 1,
+    /// Around the start of a fault, so that it meets operations at every stage.
+    Rush = 10,
+}
+
+impl Pace {
+    /// Returns `true` once in so many turns of a calm client.
+    fn once_in(self, turns: u32) -> bool {
+        rand::random_ratio(self as u32, turns)
+    }
+}
+
+/// A publish that is not complete.
+#[derive(Debug)]
+struct Flight {
+    packet: u16,
+    id: MessageId,
+    message: Message,
+    has_pubrec: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Client {
+    number: usize,
+    role: Role,
+    /// Of its publishes and subscriptions.
+    qos: QoS,
+    connection: Option<Connection>,
+    /// `None` until the connection has its CONNACK.
+    session: Option<SessionId>,
+    /// Connections that it has left open.
+    abandoned: Vec<Connection>,
+    /// Time of its next turn.
+    wakes: Duration,
+    /// Time at which it leaves the connection unless it gets an answer.
+    deadline: Duration,
+    /// Time of the last packet from a node.
+    pub(crate) heard: Duration,
+    /// Whether a CONNECT since the last CONNACK was left without an answer for longer than a refusal takes.
+    has_open_claim: bool,
+    /// Time of the last CONNECT.
+    dialled: Duration,
+    /// Oldest first.
+    flights: Vec<Flight>,
+    filters: BTreeSet<String>,
+    /// Filter that is being added to `filters` or removed from them.
+    request: Option<String>,
+    /// Filter whose SUBACK has just arrived.
+    pub(crate) subscribed: Option<String>,
+    /// Packet ids of QoS 2 deliveries without PUBREL.
+    unreleased: BTreeSet<u16>,
+}
+
+impl Client {
+    pub(crate) fn new(number: usize, role: Role, qos: QoS) -> Self {
+        Self {
+            number,
+            role,
+            qos,
+            connection: None,
+            session: None,
+            abandoned: Vec::new(),
+            wakes: now(),
+            deadline: now(),
+            heard: now(),
+            has_open_claim: false,
+            dialled: now(),
+            flights: Vec::new(),
+            filters: BTreeSet::new(),
+            request: None,
+            subscribed: None,
+            unreleased: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether it is connected and waits for nothing.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.session.is_some() && self.flights.is_empty() && self.request.is_none() && self.unreleased.is_empty()
+    }
+
+    /// Gives the client its turn, if that is due.
+    pub(crate) fn step(&mut self, machines: &[Machine], pace: Pace) {
+        if now() < self.wakes {
+            return;
+        }
+        self.wakes = now() + Duration::from_millis(rand::random_range(0..SLEEP_MS));
+        self.abandoned.retain_mut(is_open);
+        if self.connection.is_none() {
+            return self.connect(machines);
+        }
+        if self.is_idle() {
+            self.renew_patience();
+        }
+        // Without faults it has no reason to leave, and a new connection would hide one that hangs.
+        if (pace != Pace::Finish && now() > self.deadline) || pace.once_in(800) {
+            return self.leave(rand::random());
+        }
+        while let Some(connection) = &mut self.connection {
+            match connection.from.try_recv() {
+                Ok(packet) => self.on_packet(packet),
+                Err(TryRecvError::Empty) => break,
+                Err(TryRecvError::Disconnected) => self.leave(false),
+            }
+        }
+        if self.session.is_some() {
+            self.work(pace);
+        }
+    }
+
+    /// Publishes to a topic at once, if it is one of its own and there is room.
+    pub(crate) fn prompt(&mut self, topic: &str) {
+        let own = topic.strip_prefix(&format!("{}/", self.number));
+        if own.is_some() && self.session.is_some() && self.flights.len() < WINDOW {
+            self.publish(topic.into(), own == Some("0"));
+        }
+    }
+
+    fn work(&mut self, pace: Pace) {
+        let may_request = self.request.is_none();
+        match self.role {
+            Role::Publisher if pace.once_in(50) => {
+                let topic = rand::random_range(0..TOPICS);
+                for _ in 0..rand::random_range(1..=3) {
+                    self.prompt(&format!("{}/{topic}", self.number));
+                }
+            }
+            Role::Subscriber | Role::Visitor if may_request && pace.once_in(60) => {
+                self.toggle(format!("{}/{}", rand::random_range(0..PUBLISHERS), rand::random_range(0..TOPICS)));
+            }
+            Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish("unheard".into(), false),
+            Role::Watcher if may_request && self.filters.is_empty() => self.toggle("will/+".into()),
+            Role::Reader if may_request && self.filters.is_empty() => self.toggle(EVERYTHING.into()),
+            _ => {}
+        }
+    }
+
+    fn is_durable(&self) -> bool {
+        !matches!(self.role, Role::Visitor | Role::Reader)
+    }
+
+    fn has_will(&self) -> bool {
+        !matches!(self.role, Role::Watcher | Role::Loner | Role::Reader)
+    }
+
+    fn renew_patience(&mut self) {
+        self.deadline = now() + Duration::from_millis(500 << rand::random_range(0..5));
+    }
+
+    fn send(&self, packet: ToNode) {
+        self.connection.as_ref().unwrap().send(packet);
+    }
+
+    fn connect(&mut self, machines: &[Machine]) {
+        let id = next_number();
+        self.dialled = now();
+        let request = ConnectRequest {
+            client_id: text(&format!("client-{}", self.number)),
+            assigned: false,
+            principal: "someone".into(),
+            version: ProtocolVersion::V5,
+            clean_start: !self.is_durable(),
+            expiry: if self.is_durable() { Duration::from_hours(1) } else { Duration::ZERO },
+            receive_maximum: if self.is_durable() { rand::random_range(2..20) } else { u16::MAX },
+            will: self.has_will().then(|| message(id, &format!("will/{id}"), QoS::ExactlyOnce, true)),
+            will_delay: Duration::ZERO,
+            access_revision: Some(1),
+        };
+        let node =
+            if self.role == Role::Loner { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
+        self.connection = Some(Connection::open(id, machines, node, request));
+        self.renew_patience();
+    }
+
+    /// Leaves the connection with all that it has not read. If it `stays_open`, its node does not notice.
+    fn leave(&mut self, stays_open: bool) {
+        let connection = self.connection.take().unwrap();
+        if self.session.is_none() {
+            record(Event::Contested { connection: connection.id });
+            self.has_open_claim |= now() > self.dialled + Duration::from_millis(2 * SLEEP_MS);
+        }
+        if self.session.take().is_some() && stays_open {
+            record(Event::Abandoned { connection: connection.id });
+            self.abandoned.push(connection);
+        } else {
+            record(Event::Closed { connection: connection.id });
+            self.wakes += Duration::from_millis(rand::random_range(0..300));
+        }
+        if !self.is_durable() {
+            (self.filters, self.request, self.unreleased) = Default::default();
+        }
+    }
+
+    fn publish(&mut self, topic: String, retain: bool) {
+        // A packet id is used again as early as the standard allows.
+        let packet = (1..u16::MAX).find(|packet| self.flights.iter().all(|flight| flight.packet != *packet)).unwrap();
+        let id = next_number();
+        let message = message(id, &topic, self.qos, retain);
+        record(Event::Published { message: id, topic, retain });
+        self.send(ToNode::Publish(packet, message.clone().into()));
+        self.flights.push(Flight { packet, id, message, has_pubrec: false });
+    }
+
+    /// Subscribes to a filter, or unsubscribes if it has it.
+    fn toggle(&mut self, filter: String) {
+        let subscribe = !self.filters.contains(&filter);
+        record(Event::Requested { session: self.session.unwrap(), filter: filter.clone(), subscribe });
+        self.request = Some(filter.clone());
+        self.send(if subscribe { ToNode::Subscribe(filter, self.qos) } else { ToNode::Unsubscribe(filter) });
+    }
+
+    fn on_packet(&mut self, packet: FromNode) {
+        tracing::trace!(client = self.number, ?packet);
+        self.heard = now();
+        self.renew_patience();
+        match packet {
+            FromNode::Connack { present, filters } => self.on_connack(present, filters),
+            FromNode::Taken(packet) => {
+                let place = self.flights.iter().position(|flight| flight.packet == packet).unwrap();
+                count(if self.role == Role::Loner { "unheard publishes" } else { OPERATIONS });
+                record(Event::Acknowledged { message: self.flights[place].id });
+                if self.qos == QoS::ExactlyOnce {
+                    self.flights[place].has_pubrec = true;
+                    self.send(ToNode::Pubrel(packet));
+                } else {
+                    self.flights.remove(place);
+                }
+            }
+            FromNode::Pubcomp(packet) => self.flights.retain(|flight| flight.packet != packet),
+            FromNode::Confirmed(filter) => {
+                count(OPERATIONS);
+                record(Event::Confirmed { session: self.session.unwrap() });
+                self.request = None;
+                if !self.filters.remove(&filter) {
+                    self.filters.insert(filter.clone());
+                    self.subscribed = Some(filter);
+                }
+            }
+            FromNode::Refused => self.leave(false),
+            FromNode::Publish(received) => self.on_publish(received),
+            FromNode::Pubrel(packet) => {
+                self.unreleased.remove(&packet);
+                self.send(ToNode::Done(packet));
+            }
+        }
+    }
+
+    fn on_connack(&mut self, present: bool, filters: Vec<String>) {
+        let connection = self.connection.as_ref().unwrap().id;
+        let session =
+            if self.is_durable() { SessionId::Durable(self.number) } else { SessionId::Transient(connection) };
+        self.session = Some(session);
+        if std::mem::take(&mut self.has_open_claim) {
+            record(Event::Contested { connection });
+        }
+        count(OPERATIONS);
+        record(Event::Connected { session, connection, has_will: self.has_will(), present, filters });
+        for flight in &self.flights {
+            if flight.has_pubrec {
+                self.send(ToNode::Pubrel(flight.packet));
+            } else {
+                record(Event::Repeated { message: flight.id, qos: self.qos });
+                self.send(ToNode::Publish(flight.packet, flight.message.clone().into()));
+            }
+        }
+        if let Some(filter) = self.request.take() {
+            self.toggle(filter);
+        }
+        if self.is_durable() {
+            for former in &self.abandoned {
+                former.send(ToNode::Subscribe(FORMER_FILTER.into(), self.qos));
+            }
+        }
+    }
+
+    fn on_publish(&mut self, received: Received) {
+        let (packet, is_qos2) = (received.packet, received.qos == QoS::ExactlyOnce);
+        let is_new = !is_qos2 || self.unreleased.insert(packet);
+        self.send(if is_qos2 { ToNode::Pubrec(packet) } else { ToNode::Done(packet) });
+        record(Event::Delivered { session: self.session.unwrap(), received: received.clone(), is_new });
+        if self.role == Role::Watcher && is_new && received.topic == format!("will/{}", received.message) {
+            self.publish(received.topic, true);
+        }
+    }
+}
+
+/// Reads an abandoned connection, and returns whether its node still keeps it.
+fn is_open(connection: &mut Connection) -> bool {
+    loop {
+        match connection.from.try_recv() {
+            Ok(FromNode::Confirmed(filter)) if filter == FORMER_FILTER => {
+                record(Event::GrantedToFormer { connection: connection.id });
+            }
+            Ok(_) => {}
+            Err(TryRecvError::Empty) => return true,
+            Err(TryRecvError::Disconnected) => {
+                record(Event::Closed { connection: connection.id });
+                return false;
+            }
+        }
+    }
+}
+
+fn message(id: MessageId, topic: &str, qos: QoS, retain: bool) -> Message {
+    Message {
+        topic: text(topic),
+        payload: id.to_string().into(),
+        qos,
+        retain,
+        properties: PublishProperties::default(),
+    }
+}

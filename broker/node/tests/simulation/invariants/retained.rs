@@ -1,0 +1,51 @@
+//! A subscription gets the retained message that was acknowledged last before it, or a newer one. An older retained copy
+//! never follows a newer live one.
+//!
+//! A QoS 1 message that its publisher has repeated may be stored twice, and so after a newer one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use covey_codec::QoS;
+
+use super::Verdict;
+use crate::client::EVERYTHING;
+use crate::history::{Event, MessageId, SessionId, count};
+
+pub(super) fn check(events: &[Event]) -> Verdict {
+    let (mut topics, mut repeated, mut unread) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+    let mut stored: BTreeMap<&String, MessageId> = BTreeMap::new();
+    // Oldest message that a session may get as a retained copy. Copies for its first SUBSCRIBE may arrive after later ones.
+    let mut oldest: BTreeMap<(&SessionId, &String), MessageId> = BTreeMap::new();
+    for event in events {
+        match event {
+            Event::Published { message, topic, retain: true } => {
+                topics.insert(message, topic);
+            }
+            Event::Repeated { message, qos: QoS::AtLeastOnce } => {
+                repeated.insert(message);
+            }
+            Event::Acknowledged { message } => stored.extend(topics.get(message).map(|topic| (*topic, *message))),
+            Event::Requested { session, filter, .. } if filter == EVERYTHING => {
+                oldest.extend(stored.iter().map(|(topic, message)| ((session, *topic), *message)));
+                unread = stored.keys().copied().collect();
+            }
+            Event::Requested { session, filter, .. } => {
+                oldest.entry((session, filter)).or_insert_with(|| stored.get(filter).copied().unwrap_or(0));
+            }
+            Event::Delivered { session, received, .. } if !received.dup => {
+                let (oldest, message) = (oldest.entry((session, &received.topic)).or_default(), received.message);
+                if received.retain {
+                    count("retained copies");
+                    unread.remove(&received.topic);
+                    if message < *oldest && !repeated.contains(&message) {
+                        return Err(format!("{session:?} got message {message}, which {oldest} had replaced"));
+                    }
+                } else {
+                    *oldest = message.max(*oldest);
+                }
+            }
+            _ => {}
+        }
+    }
+    unread.first().map_or(Ok(()), |topic| Err(format!("the message of {topic} is gone")))
+}

@@ -1,0 +1,30 @@
+//! The will of a connection is published if the connection has ended, and only then. No client sends DISCONNECT.
+
+use std::collections::BTreeSet;
+
+use super::{Verdict, excuse_will, taken};
+use crate::history::{Event, count};
+
+pub(super) fn check(events: &[Event]) -> Verdict {
+    let published: BTreeSet<_> = taken(events).map(|(_, received)| received.message).collect();
+    let mut ended = BTreeSet::new();
+    for event in events.iter().rev() {
+        match event {
+            Event::Closed { connection } | Event::Abandoned { connection } => {
+                ended.insert(connection);
+            }
+            Event::Connected { connection, has_will: true, .. } => {
+                match (ended.contains(connection), published.contains(connection)) {
+                    (true, true) => count("owed wills"),
+                    (true, false) => return Err(format!("connection {connection} has ended without its will")),
+                    (false, true) if !excuse_will(events, *connection) => {
+                        return Err(format!("connection {connection} lives and its will was published"));
+                    }
+                    (false, _) => {}
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

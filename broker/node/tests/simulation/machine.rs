@@ -1,0 +1,258 @@
+//! A machine: a disk, and a broker process that is started again whenever it has ended.
+//!
+//! The log is on the simulated disk. Marker, state store and snapshots are real files.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use covey_contract::config::Config;
+use covey_log::marker::{Directory, Expected};
+use covey_log::segment::{Expect, Log, Options, Writer};
+use covey_node::{Identity, Node, Observer, StartOptions, Started, peer_services, start};
+use covey_peer::{Pool, Role, serve_streams};
+use covey_raft::Tuning;
+use covey_supervise::Supervisor;
+use covey_types::Ordinal;
+use futures::FutureExt as _;
+use rustix::io::Errno;
+use tokio_util::sync::CancellationToken;
+use tracing::{error_span, info};
+
+use crate::disk::{Sim, Unsynced};
+use crate::history::count;
+use crate::network::Network;
+use crate::scheduler::{Scheduler, now, once_in};
+
+pub(crate) struct Machine {
+    ordinal: usize,
+    config: Arc<Config>,
+    network: Network,
+    dir: PathBuf,
+    disk: Sim,
+    /// Whether the disk was told to fail.
+    is_failing: bool,
+    /// Whether the disk is an older copy, which the others have not refused yet.
+    pub(crate) is_rolled_back: bool,
+    process: Option<Process>,
+    /// Time until which no process runs or starts.
+    paused_until: Duration,
+    /// Time until which a write takes a long time.
+    pub(crate) slow_until: Duration,
+}
+
+struct Process {
+    scheduler: Scheduler,
+    writer: Writer,
+    identity: Arc<Identity>,
+    started: Arc<OnceLock<Started>>,
+    has_log_failed: Arc<AtomicBool>,
+}
+
+impl Machine {
+    pub(crate) fn new(ordinal: usize, config: Arc<Config>, network: Network, root: &Path) -> Self {
+        let dir = root.join(ordinal.to_string());
+        let (disk, is_failing, is_rolled_back, process, paused_until, slow_until) = Default::default();
+        Self { ordinal, config, network, dir, disk, is_failing, is_rolled_back, process, paused_until, slow_until }
+    }
+
+    /// Returns the node, if it has started.
+    pub(crate) fn node(&self) -> Option<&Node> {
+        Some(&self.process.as_ref()?.started.get()?.0)
+    }
+
+    /// Returns whether the node has started and has a lease by its own clock.
+    pub(crate) fn has_lease(&self) -> bool {
+        let Some(process) = &self.process else { return false };
+        process.scheduler.set_boot_time();
+        self.node().is_some_and(Node::has_lease)
+    }
+
+    /// Starts a task in the process, if its node has started.
+    pub(crate) fn spawn<F: Future<Output = ()> + Send + 'static>(&self, task: impl FnOnce(Started) -> F) {
+        if let Some(process) = &self.process
+            && let Some(started) = process.started.get()
+        {
+            process.scheduler.spawn(task(started.clone()));
+        }
+    }
+
+    /// Gives the machine its turn of one tick.
+    pub(crate) fn step(&mut self) {
+        if now() < self.paused_until {
+            return;
+        }
+        let _span = error_span!("machine", n = self.ordinal).entered();
+        let Some(process) = &mut self.process else {
+            self.process = Some(self.boot());
+            return;
+        };
+        let write_time = Duration::from_millis(if now() < self.slow_until { 300 } else { 4 });
+        if once_in(write_time) {
+            process.writer.step();
+        }
+        if process.has_log_failed.load(Ordering::Relaxed) {
+            assert!(self.is_failing, "the log of node {} failed on a sound disk", self.ordinal);
+            return self.crash(Unsynced::Lost);
+        }
+        if once_in(write_time.max(Duration::from_millis(40))) {
+            process.scheduler.run_blocking_work();
+            if let Some(reason) = process.identity.obsolete().now_or_never() {
+                assert!(self.is_rolled_back, "node {} was refused: {reason}", self.ordinal);
+                return self.lose_disk();
+            }
+        }
+        process.scheduler.run_tasks();
+    }
+
+    /// Lets nothing run, at least until then. The clocks go on.
+    pub(crate) fn pause(&mut self, until: Duration) {
+        self.paused_until = self.paused_until.max(until);
+    }
+
+    /// Ends the process, in the middle of a write if it has something to write.
+    pub(crate) fn crash(&mut self, unsynced: Unsynced) {
+        if let Some(mut process) = self.process.take() {
+            count("crashes");
+            self.disk.cut_after(rand::random_range(0..3));
+            process.writer.step();
+        }
+        (self.disk, self.is_failing) = (self.disk.crash(unsynced), false);
+    }
+
+    /// Lets the next write of the log fail: the disk is full, or its fsync fails.
+    pub(crate) fn fail_disk(&mut self) {
+        if self.process.is_none() {
+            return;
+        }
+        self.is_failing = true;
+        if rand::random() {
+            self.disk.fail_append(rand::random_range(0..64), Errno::NOSPC.raw_os_error());
+        } else {
+            self.disk.fail_sync(Errno::IO.raw_os_error());
+        }
+    }
+
+    /// Removes the state store of a crashed process, as a node does that finds it torn.
+    pub(crate) fn lose_state(&self) {
+        count("lost state stores");
+        remove(&self.dir.join("state"));
+    }
+
+    /// Ends the process and empties the disk.
+    pub(crate) fn lose_disk(&mut self) {
+        count("lost disks");
+        self.crash(Unsynced::Lost);
+        remove(&self.dir);
+        (self.disk, self.is_rolled_back) = (Sim::default(), false);
+    }
+
+    /// Ends the process and copies the disk. Returns the log of the copy.
+    pub(crate) fn copy_disk(&mut self) -> Sim {
+        self.crash(Unsynced::Kept);
+        let copied = Command::new("cp").arg("-a").arg(&self.dir).arg(self.dir.with_extension("copy")).status();
+        assert!(copied.unwrap().success());
+        self.disk.crash(Unsynced::Kept)
+    }
+
+    /// Ends the process and puts the copy back. When the others refuse it, it is emptied, as the operator would do.
+    pub(crate) fn roll_back(&mut self, log: Sim) {
+        count("disks rolled back");
+        self.crash(Unsynced::Lost);
+        remove(&self.dir);
+        std::fs::rename(self.dir.with_extension("copy"), &self.dir).unwrap();
+        (self.disk, self.is_rolled_back) = (log, true);
+    }
+
+    fn boot(&self) -> Process {
+        let name = format!("simulation-{}", self.ordinal);
+        let (expect, claimed) =
+            match Directory::open(&self.dir, &Expected { cluster_id: None, node_name: &name }).unwrap() {
+                Directory::Fresh(fresh) => (Expect::Newcomer, fresh.create()),
+                Directory::Existing(existing) => (Expect::Member, existing.claim()),
+                Directory::Left(_) => panic!("node {} has left the cluster", self.ordinal),
+            };
+        let has_log_failed = Arc::new(AtomicBool::new(false));
+        let failed = has_log_failed.clone();
+        let options = Options::new(Arc::new(move |_| failed.store(true, Ordering::Relaxed)));
+        let options = Options { segment_bytes: 16 << 10, expect, disk: Arc::new(self.disk.clone()), ..options };
+        let (log, recovered, writer) = Log::open_without_thread(Path::new("log"), options).unwrap();
+        if recovered.cut.is_some() {
+            count("torn writes");
+        }
+        let identity = Identity::new(claimed.unwrap(), log.clone(), Ordinal::new(self.ordinal.try_into().unwrap()));
+        info!(node = %identity.node(), "process started");
+        let (scheduler, started) = (Scheduler::new(), Arc::default());
+        let options = self.start_options(identity.clone(), log);
+        scheduler.spawn(serve(options, self.network.clone(), self.ordinal, Arc::clone(&started)));
+        Process { scheduler, writer, identity, started, has_log_failed }
+    }
+
+    fn start_options(&self, identity: Arc<Identity>, log: Log) -> StartOptions {
+        let (network, from, first_port) = (self.network.clone(), self.ordinal, self.config.peers.port);
+        let greeting = identity.clone();
+        let pool = Pool::over_streams(
+            move |port| network.clone().connect(from, usize::from(port - first_port)).boxed(),
+            self.config.peers.clone(),
+            self.config.raft.election_max,
+            Box::new(move |_, channel| greeting.greet(channel)),
+        );
+        StartOptions {
+            config: self.config.clone(),
+            identity,
+            log,
+            dir: self.dir.clone(),
+            pool,
+            observer: Arc::new(Unobserved),
+            judge: Arc::new(|_, _| true),
+            // A replica that was away for some seconds needs a snapshot.
+            tuning: Tuning { snapshot_entries: 100, keep_entries: 20, max_log_behind: 128 << 10, ..Tuning::default() },
+            fatal: Arc::new(move |group, reason| panic!("node {from}, group {group}: {reason}")),
+            supervisor: Supervisor::new(move |reason| panic!("node {from}: {reason}")),
+            shutdown: CancellationToken::new(),
+        }
+    }
+}
+
+fn remove(dir: &Path) {
+    if dir.exists() {
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+}
+
+/// Starts a node and serves its peers.
+async fn serve(options: StartOptions, network: Network, ordinal: usize, started: Arc<OnceLock<Started>>) {
+    let (node, membership) = start(options).await.unwrap();
+    let routes =
+        peer_services(&node, membership.clone()).into_axum_router().layer(middleware::from_fn(count_snapshots));
+    started.set((node, membership)).unwrap();
+    serve_streams(network.listen(ordinal), Role::Broker, routes.into(), CancellationToken::new()).await.unwrap();
+}
+
+async fn count_snapshots(request: Request, next: Next) -> Response {
+    let is_snapshot = request.uri().path().ends_with("/Snapshot");
+    let response = next.run(request).await;
+    // Only a call that failed has its status in the head.
+    if is_snapshot && !response.headers().contains_key("grpc-status") {
+        count("snapshots received");
+    }
+    response
+}
+
+/// The checker judges by what clients see.
+struct Unobserved;
+
+impl Observer for Unobserved {
+    fn dropped_unreachable(&self) {}
+    fn dropped_unrouted(&self) {}
+    fn dropped_slow(&self) {}
+    fn missed(&self, _count: u64) {}
+    fn expired(&self, _count: u64) {}
+    fn acknowledged(&self, _after: Duration) {}
+    fn returned(&self, _offline: Duration) {}
+}

@@ -1,0 +1,138 @@
+//! A cluster under one seed: real nodes on simulated clocks, disks and links, with clients, faults and a checker.
+//!
+//! ```text
+//!  faults ─► world ─┬─ clients ══ connection ── node ── log ── disk        history ─► invariants
+//!                   └─ network ════════════════╝  (a machine, with a scheduler of its own)
+//! ```
+//!
+//! Each seed runs in a process of its own, with `preload.c`. docs/simulation.md says how to run and replay seeds, and what
+//! is not simulated.
+
+#![expect(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test fails by panicking")]
+#![expect(clippy::print_stdout, reason = "the process of a seed reports on its standard output")]
+
+mod client;
+mod connection;
+#[expect(dead_code, reason = "the tests of the log use the rest")]
+#[path = "../../../log/src/segment/tests/sim.rs"]
+mod disk;
+mod faults;
+mod history;
+mod invariants;
+mod machine;
+mod network;
+mod scheduler;
+mod world;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+// `disk` looks for it here.
+use covey_log::segment;
+use tempfile::TempDir;
+
+/// Seeds that run unless `COVEY_SEEDS` names others.
+const SEEDS: Range<u64> = 0..3;
+/// Real time after which the process of a seed is ended, as `timeout` reads it.
+const TIME_LIMIT: &str = "10m";
+
+/// How often each thing occurred.
+type Counts = BTreeMap<String, u64>;
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var_os(name).map(|value| value.into_string().unwrap())
+}
+
+/// Starts the processes of seeds.
+struct Runner {
+    /// Has the compiled `preload.c`.
+    dir: TempDir,
+}
+
+impl Runner {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("preload.c"), include_str!("preload.c")).unwrap();
+        let tick = format!("-DTICK_MS={}", scheduler::TICK.as_millis());
+        let arguments = ["-shared", "-fPIC", &tick, "-o", "preload.so", "preload.c"];
+        assert!(Command::new("cc").args(arguments).current_dir(&dir).status().unwrap().success());
+        Self { dir }
+    }
+
+    /// Returns the digest of the seed's trace and its counts; `None` if it fails.
+    fn run(&self, seed: u64) -> Option<(String, Counts)> {
+        // In memory where possible: the fsyncs of the state store only take time.
+        let data = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let output = Command::new("timeout")
+            .args(["--foreground", "--verbose", TIME_LIMIT])
+            .arg(std::env::current_exe().unwrap())
+            .args(["--exact", "the_promises_hold_under_faults", "--nocapture", "--quiet"])
+            .env("LD_PRELOAD", self.dir.path().join("preload.so"))
+            .env("COVEY_SEED", seed.to_string())
+            .current_dir(&data)
+            .stderr(Stdio::inherit())
+            .output()
+            .unwrap();
+        let text = output.status.success().then(|| String::from_utf8(output.stdout).unwrap())?;
+        let digest = text.lines().find_map(|line| line.strip_prefix("digest ")).unwrap();
+        let counts = text.lines().filter_map(|line| line.strip_prefix("count ")?.split_once(' '));
+        Some((digest.into(), counts.map(|(count, name)| (name.into(), count.parse().unwrap())).collect()))
+    }
+}
+
+/// Simulates one seed in this process, and prints its digest and its counts.
+fn simulate(seed: u64) {
+    // The runtime would catch the panic of a task.
+    std::panic::set_hook(Box::new(move |panic| {
+        eprintln!("seed {seed}, at {:?}: {panic}", scheduler::now());
+        std::process::exit(1);
+    }));
+    scheduler::install();
+    faults::run(seed, Path::new("."));
+    let history = history::take();
+    let broken = invariants::check(&history.events);
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    println!("digest {:08x}", history.digest);
+    for (name, count) in history.counts.into_iter().chain(history::take().counts) {
+        println!("count {count} {name}");
+    }
+}
+
+#[test]
+fn the_promises_hold_under_faults() {
+    if let Some(seed) = variable("COVEY_SEED") {
+        return simulate(seed.parse().unwrap());
+    }
+    let seeds = variable("COVEY_SEEDS").map_or(SEEDS, |text| {
+        let (first, last) = text.split_once('-').unwrap_or((&text, &text));
+        first.parse().unwrap()..last.parse::<u64>().unwrap() + 1
+    });
+    let (runner, mut total, mut failed) = (Runner::new(), Counts::new(), Vec::new());
+    for seed in seeds.clone() {
+        let Some((digest, counts)) = runner.run(seed) else {
+            failed.push(seed);
+            continue;
+        };
+        println!("seed {seed}: trace {digest}, {} client operations", counts[client::OPERATIONS]);
+        for (name, count) in counts {
+            *total.entry(name).or_default() += count;
+        }
+    }
+    println!("{total:#?}");
+    assert!(failed.is_empty(), "seeds {failed:?} failed; COVEY_SEEDS={} replays the first", failed[0]);
+    if seeds.count() >= SEEDS.count() {
+        let faults = ["elections", "takeovers", "snapshots received", "lost disks", "disks rolled back"];
+        let checks = ["owed messages", "owed wills", "repeated deliveries", "retained copies"];
+        for name in faults.into_iter().chain(checks) {
+            assert!(total.contains_key(name), "the seeds had no {name}");
+        }
+    }
+}
+
+#[test]
+fn a_seed_replays_to_the_same_trace() {
+    let runner = Runner::new();
+    assert_eq!(runner.run(SEEDS.start).unwrap(), runner.run(SEEDS.start).unwrap());
+}

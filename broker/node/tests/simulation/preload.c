@@ -1,0 +1,37 @@
+/* Preloaded into the process of one seed: replaces the randomness and the clocks that libraries get from the C library. */
+
+#define _GNU_SOURCE
+#include <stdint.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+/* Each thread has a sequence of its own, so that the order in which threads ask does not matter. */
+ssize_t getrandom(void *buffer, size_t length, unsigned flags) {
+    static __thread uint64_t state;
+    (void)flags;
+    if (state == 0) state = strtoull(getenv("COVEY_SEED"), NULL, 10);
+    for (size_t i = 0; i < length; i++) {
+        /* A linear congruential generator with the constants of Knuth's MMIX. */
+        state = state * 6364136223846793005u + 1442695040888963407u;
+        ((uint8_t *)buffer)[i] = state >> 56;
+    }
+    return length;
+}
+
+/* Simulated time of this thread; 0 in threads that have the real clocks. */
+static __thread uint64_t ticks;
+
+/* Advances the clocks of the calling thread by one tick. Safe Rust can call this function, and nothing else needs it. */
+pid_t getppid(void) {
+    ticks++;
+    return 0;
+}
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    if (ticks == 0) return syscall(SYS_clock_gettime, clock, time);
+    time->tv_sec = 1000000000 + ticks * TICK_MS / 1000;
+    time->tv_nsec = ticks * TICK_MS % 1000 * 1000000;
+    return 0;
+}

@@ -1,0 +1,160 @@
+//! Machines, network and clients, which take turns tick by tick.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_codec::QoS;
+use covey_contract::config::Config;
+use covey_contract::proto;
+use covey_node::Node;
+use covey_types::GroupId;
+
+use crate::client::{Client, PUBLISHERS, Pace, Role};
+use crate::history::count;
+use crate::machine::Machine;
+use crate::network::Network;
+use crate::scheduler::{now, tick};
+
+/// Time in which a cluster without faults has to reach what is awaited.
+const LIMIT: Duration = Duration::from_mins(1);
+/// Time without a packet for any client after which nothing more is expected.
+const SILENCE: Duration = Duration::from_secs(4);
+/// Interval at which conditions and leaders are looked at.
+const LOOK: Duration = Duration::from_millis(100);
+
+pub(crate) struct World {
+    /// By ordinal.
+    pub(crate) machines: Vec<Machine>,
+    pub(crate) network: Network,
+    clients: Vec<Client>,
+    pub(crate) pace: Pace,
+    /// Highest term in which each group was seen with a leader.
+    terms: BTreeMap<GroupId, u64>,
+}
+
+impl World {
+    /// Returns a formed cluster with the default timing, whose clients are at work.
+    pub(crate) fn new(nodes: usize, root: &Path) -> Self {
+        let yaml = format!("cluster: {{name: simulation, uid: simulation, replicas: {nodes}, shards: 3}}");
+        let (config, network) = (Arc::new(Config::parse(&yaml).unwrap()), Network::default());
+        let machines = (0..nodes).map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), root)).collect();
+        let mut world = Self { machines, network, clients: Vec::new(), pace: Pace::Finish, terms: BTreeMap::new() };
+        world.form();
+        let roles = [[Role::Publisher; PUBLISHERS].as_slice(), &[Role::Subscriber; 4], &[Role::Visitor; 2]].concat();
+        world.clients.push(Client::new(roles.len(), Role::Watcher, QoS::ExactlyOnce));
+        world.run_until("the wills are watched", |world| world.clients[0].is_idle());
+        for (number, role) in roles.into_iter().enumerate() {
+            world.clients.push(Client::new(number, role, [QoS::AtLeastOnce, QoS::ExactlyOnce][number % 2]));
+        }
+        for _ in 0..nodes {
+            world.clients.push(Client::new(world.clients.len(), Role::Loner, QoS::AtLeastOnce));
+        }
+        world.pace = Pace::Calm;
+        world
+    }
+
+    fn form(&mut self) {
+        self.run_until("all nodes have started", |world| world.nodes().count() == world.machines.len());
+        let members =
+            self.nodes().zip(0..).map(|(node, ordinal)| proto::Member { ordinal, node_id: node.id().to_string() });
+        let request =
+            proto::InitializeRequest { cluster_id: uuid::Uuid::new_v4().to_string(), members: members.collect() };
+        for machine in &self.machines {
+            let request = request.clone();
+            machine.spawn(|(_, membership)| async move { membership.initialize(&request).await.unwrap() });
+        }
+        self.run_until("the cluster is formed", Self::is_whole);
+    }
+
+    /// Lets the clients complete their operations, and then one of them read the retained messages.
+    pub(crate) fn finish(&mut self) {
+        self.pace = Pace::Finish;
+        self.run_until("the cluster is whole again", Self::is_whole);
+        self.run_until_silent();
+        self.clients.push(Client::new(self.clients.len(), Role::Reader, QoS::AtLeastOnce));
+        self.run_until_silent();
+    }
+
+    /// Runs until most clients have their answers, but not beyond `end`.
+    pub(crate) fn recover(&mut self, end: Duration) {
+        while now() < end && self.clients.iter().filter(|client| client.is_idle()).count() * 4 < self.clients.len() * 3
+        {
+            self.run_for(LOOK);
+        }
+    }
+
+    fn run_until_silent(&mut self) {
+        let since = now();
+        let is_done = |client: &Client| client.is_idle() && now() > client.heard.max(since) + SILENCE;
+        self.run_until("all clients have their answers", |world| world.clients.iter().all(is_done));
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.machines.iter().filter_map(Machine::node)
+    }
+
+    /// Returns whether all nodes serve, and each group has a leader and the voters that it is to have, in sync.
+    fn is_whole(&self) -> bool {
+        let led: BTreeSet<GroupId> = self.nodes().flat_map(Node::groups_led).collect();
+        let is_settled = |node: &Node| node.groups_changing().next().is_none() && node.voters_behind().is_empty();
+        self.machines.iter().all(Machine::has_lease)
+            && self.nodes().all(|node| is_settled(node) && node.groups().all(|group| led.contains(&group)))
+    }
+
+    pub(crate) fn run_for(&mut self, time: Duration) {
+        let end = now() + time;
+        while now() < end {
+            tick();
+            self.network.step();
+            self.machines.iter_mut().for_each(Machine::step);
+            for number in 0..self.clients.len() {
+                self.clients[number].step(&self.machines, self.pace);
+                // Right after a SUBACK a node is most likely to lack the route.
+                if let Some(topic) = self.clients[number].subscribed.take() {
+                    self.clients.iter_mut().for_each(|client| client.prompt(&topic));
+                }
+            }
+            if now().as_millis().is_multiple_of(LOOK.as_millis()) {
+                self.count_elections();
+            }
+        }
+    }
+
+    /// Runs until a condition holds, and panics if that takes longer than [`LIMIT`].
+    pub(crate) fn run_until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
+        let end = now() + LIMIT;
+        while !holds(self) {
+            if now() > end {
+                self.log_state();
+                panic!("progress: not reached within {LIMIT:?}: {what}");
+            }
+            self.run_for(LOOK);
+        }
+    }
+
+    fn log_state(&self) {
+        for node in self.nodes() {
+            for group in node.groups() {
+                tracing::info!(node = %node.id(), %group, status = ?node.group_status(group));
+            }
+        }
+        for client in self.clients.iter().filter(|client| !client.is_idle()) {
+            tracing::info!(?client);
+        }
+    }
+
+    fn count_elections(&mut self) {
+        for node in self.machines.iter().filter_map(Machine::node) {
+            for group in node.groups_led() {
+                let term = node.group_status(group).term;
+                let known = self.terms.entry(group).or_insert(term);
+                if term > *known {
+                    *known = term;
+                    count("elections");
+                }
+            }
+        }
+    }
+}
