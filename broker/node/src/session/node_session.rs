@@ -152,8 +152,10 @@ impl Session for NodeSession {
                 let (client, owner) = (session.local.client.clone(), session.local.owner);
                 let operation = Operation::Release { client, owner, packet: packet_id.get() };
                 match session.shard().call(operation).await {
-                    Ok(outcome) => outcome == Outcome::Known(true),
-                    Err(_) => std::future::pending().await,
+                    Ok(Outcome::Known(known)) => known,
+                    // The packet id may still be reserved. After a PUBCOMP the client would use it for a new message, which
+                    // would count as a repetition.
+                    _ => std::future::pending().await,
                 }
             };
             session.when_leased(known).await

@@ -139,3 +139,17 @@ async fn expired_messages_make_room_in_the_queue_of_an_offline_session() {
         assert_eq!(receive(&mut worker).await.0, payload);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_has_lost_its_session_gets_no_pubcomp() {
+    let cluster = TestCluster::formed(1).await;
+    let (former, packet) = (cluster.connect(0, "publisher", 600).await, PacketId::new(7).unwrap());
+    former.session.publish(Message { qos: QoS::ExactlyOnce, ..message("jobs", "1") }, Some(packet)).await;
+    let present = cluster.connect(0, "publisher", 600).await;
+    // The shard answers in the order of the calls.
+    tokio::select! {
+        biased;
+        _ = former.session.release(packet) => panic!("PUBCOMP for a packet id that is still reserved"),
+        is_known = present.session.release(packet) => assert!(is_known),
+    }
+}
