@@ -221,7 +221,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         access_revision: principal.is_in_document().then_some(admitted_under),
     };
     let connected = context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
-    // Anybody can connect under the id of an anonymous client, and could have it banned.
+    // Any client can connect under the id of an anonymous client, and could have it banned.
     if let Some(flapping) = context.flapping.as_ref().filter(|_| !assigned && !principal.name().is_empty()) {
         flapping.count(principal.name(), &client_id);
     }
