@@ -123,9 +123,10 @@ fn allowed(principal: &Principal, decision: Decision) -> Result<(), Denied> {
     if decision.is_allowed() {
         return Ok(());
     }
-    let own = Denied { rule: decision.rule().map(|position| position + 1), acl: None };
+    let on_denial = principal.on_denial(decision);
+    let own = Denied { rule: decision.rule().map(|position| position + 1), acl: None, on_denial };
     let shared = decision.rule().and_then(|position| principal.shared_rule(position));
-    Err(shared.map_or(own, |(acl, rule)| Denied { rule: Some(rule), acl: Some(acl.into()) }))
+    Err(shared.map_or(own, |(acl, rule)| Denied { rule: Some(rule), acl: Some(acl.into()), on_denial }))
 }
 
 /// Counts the events of connections, the node and access control in the metrics.

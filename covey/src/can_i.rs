@@ -197,7 +197,7 @@ spec:
   subjects: {userSelector: {matchLabels: {tier: edge}}, anonymous: true}
   rules:
   - {allow: [Publish], topics: ["status/#"]}
-  - {deny: [Publish], topics: ["status/secret"]}
+  - {deny: [Publish], topics: ["status/secret"], onDenial: Disconnect}
 "#;
 
     fn asked(arguments: &[&str]) -> anyhow::Result<(bool, String)> {
@@ -243,6 +243,7 @@ spec:
         );
         let (is_allowed, text) = worker("publish", "status/secret");
         assert!(!is_allowed && text.starts_with("no: rule 2 of MqttAcl common denies it"), "{text}");
+        assert!(text.ends_with("deny Publish to status/secret, and disconnect\n"), "{text}");
         let (_, text) = worker("publish", "other");
         assert!(text.contains("  3. allow") && text.contains("  rule 1 of MqttAcl common: allow"), "{text}");
         assert!(asked(&["", "publish", "status/up"]).unwrap().0);
@@ -275,7 +276,7 @@ spec:
                 let object = serde_json::json!({"metadata": {"name": "any"}, "spec": spec});
                 let is_accepted = candidate(&serde_json::from_value(object).unwrap(), None, vec![]).rules.is_ok();
                 let (effect, actions, topics) = (Effect::Allow, vec![Action::Publish], vec![topic.to_owned()]);
-                let rule = Rule { effect, actions, topics, max_qos: None, retain: None };
+                let rule = Rule { effect, actions, topics, max_qos: None, retain: None, on_denial: None };
                 let user = User { name: name.to_owned(), ..User::anonymous(vec![rule]) };
                 let topic = &format!("of/{name}");
                 let question = Question { client_id: name, action: Action::Publish, topic, qos: 0, retain: false };

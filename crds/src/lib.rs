@@ -44,7 +44,7 @@ pub use proxy::{Proxy, ProxyKind};
 pub use rates::{Flapping, Quotas, Rates};
 pub use review::{MqttAccessReview, MqttAccessReviewSpec, MqttAccessReviewStatus, ReviewedCluster};
 pub use rollout::{Day, Drain, Rollout, RolloutPolicy, Window};
-pub use rule::{AclRule, Action};
+pub use rule::{AclRule, Action, OnDenial};
 pub use service::{ExternalTrafficPolicy, IpFamily, IpFamilyPolicy, PerBroker, Service, ServicePort, ServiceType};
 pub use status::{
     AccessStatus, AlertStatus, CertificatesStatus, Formation, FormationMember, ListenerStatus, MqttClusterStatus,

@@ -17,6 +17,13 @@ pub enum Action {
     Subscribe,
 }
 
+/// What happens to the connection of a client whose action a rule denies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum OnDenial {
+    Ignore,
+    Disconnect,
+}
+
 /// Allows or denies actions on topics. Rules have no order: a deny wins over any allow, and what no rule allows is denied.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -31,6 +38,7 @@ pub enum Action {
      "message": "retain applies to published messages: it needs Publish among the actions"},
     {"rule": "!has(self.maxQos) || !has(self.deny) || !self.deny.exists(a, a == 'Subscribe')",
      "message": "a deny of Subscribe holds for every QoS: leave out maxQos, or deny Publish in a rule of its own"},
+    {"rule": "!has(self.onDenial) || has(self.deny)", "message": "onDenial belongs to a rule with deny"},
 ])))]
 pub struct AclRule {
     /// Actions that this rule allows.
@@ -51,6 +59,9 @@ pub struct AclRule {
     /// Retain flag of the messages that the rule applies to. Absent: both.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retain: Option<bool>,
+    /// What happens to a client that this rule denies a publish or a subscription. Ignore: it stays connected; a publisher at QoS 0 or with MQTT 3.1.1 does not learn that its message is dropped. Disconnect: it is disconnected with 0x87. Absent: it is disconnected only if no acknowledgement can carry the refusal. If several rules deny, the strictest decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_denial: Option<OnDenial>,
 }
 
 fn topics(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
@@ -98,6 +109,10 @@ impl AclRule {
             topics: self.topics.clone(),
             max_qos: self.max_qos,
             retain: self.retain,
+            on_denial: self.on_denial.map(|on_denial| match on_denial {
+                OnDenial::Ignore => access::OnDenial::Ignore,
+                OnDenial::Disconnect => access::OnDenial::Disconnect,
+            }),
         };
         rule.check(has_pattern)?;
         Ok(rule)

@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         topics,
         max_qos: None,
         retain: None,
+        on_denial: None,
     });
     let users = (0..USERS).map(|_| Rules::compile(parts.clone())).collect::<Result<Vec<_>, _>>()?;
     let (who, mut slowest) = (Identity { username: "line-7", client_id: "line-7-a" }, Duration::ZERO);

@@ -1,7 +1,7 @@
 //! A single decision, for people who ask why a client is refused. Brokers decide with the same rules.
 
 use covey_codec::{MqttStr, QoS};
-use covey_contract::access::{Action, Effect, Rule, User};
+use covey_contract::access::{Action, Effect, OnDenial, Rule, User};
 use covey_contract::proto::{ReviewReply, ReviewRequest};
 use covey_core::access::{ClientIdPattern, Identity};
 use covey_core::topic::{Name, Subscription};
@@ -118,5 +118,10 @@ fn describe(rule: &Rule) -> String {
         Some(false) => " without RETAIN",
         None => "",
     };
-    format!("{effect} {} to {}{qos}{retain}", actions.join(" and "), rule.topics.join(", "))
+    let on_denial = match rule.on_denial {
+        Some(OnDenial::Ignore) => ", and keep the connection",
+        Some(OnDenial::Disconnect) => ", and disconnect",
+        None => "",
+    };
+    format!("{effect} {} to {}{qos}{retain}{on_denial}", actions.join(" and "), rule.topics.join(", "))
 }

@@ -188,7 +188,8 @@ mod tests {
     fn rules(topic: &str) -> Rules {
         let topics = [topic.to_owned()];
         let (effect, actions) = (Effect::Allow, &[Action::Publish]);
-        Rules::compile([RuleParts { effect, actions, topics: &topics, max_qos: None, retain: None }]).unwrap()
+        Rules::compile([RuleParts { effect, actions, topics: &topics, max_qos: None, retain: None, on_denial: None }])
+            .unwrap()
     }
 
     impl UserSource for One {

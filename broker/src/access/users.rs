@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use covey_codec::{MqttStr, QoS};
 use covey_contract::access::{self as contract, CertificateName, Document, Error, SharedUser, User};
-use covey_core::access::{Action, ClientIdPattern, Decision, Effect, Identity, RuleParts, Rules};
+use covey_core::access::{Action, ClientIdPattern, Decision, Effect, Identity, OnDenial, RuleParts, Rules};
 use covey_core::topic::{Filter, Name, Subscription};
 use tokio::time::Instant;
 
@@ -232,6 +232,14 @@ impl Principal {
         self.entry.shared_rule(position)
     }
 
+    /// Returns what the deciding rule asks for the connection; `None` if it does not say.
+    pub fn on_denial(&self, decision: Decision) -> Option<contract::OnDenial> {
+        self.rules.on_denial(decision).map(|on_denial| match on_denial {
+            OnDenial::Ignore => contract::OnDenial::Ignore,
+            OnDenial::Disconnect => contract::OnDenial::Disconnect,
+        })
+    }
+
     /// Returns whether this is the user of clients without user name.
     pub fn is_anonymous(&self) -> bool {
         self.name.is_empty()
@@ -321,6 +329,10 @@ impl<'a> Parts<'a> {
             topics: &self.rule.topics,
             max_qos: self.max_qos,
             retain: self.rule.retain,
+            on_denial: self.rule.on_denial.map(|on_denial| match on_denial {
+                contract::OnDenial::Ignore => OnDenial::Ignore,
+                contract::OnDenial::Disconnect => OnDenial::Disconnect,
+            }),
         }
     }
 }

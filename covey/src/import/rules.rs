@@ -21,5 +21,5 @@ fn written(rule: access::Rule) -> AclRule {
     });
     let actions = Some(actions.collect());
     let (allow, deny) = if rule.effect == Effect::Allow { (actions, None) } else { (None, actions) };
-    AclRule { allow, deny, topics: rule.topics, max_qos: rule.max_qos, retain: rule.retain }
+    AclRule { allow, deny, topics: rule.topics, max_qos: rule.max_qos, retain: rule.retain, on_denial: None }
 }

@@ -199,6 +199,7 @@ mod tests {
             topics: vec![topic.to_owned()],
             max_qos: None,
             retain: None,
+            on_denial: None,
         };
         User {
             name: "worker".into(),

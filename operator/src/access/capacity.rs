@@ -133,7 +133,14 @@ mod tests {
     fn user(name: &str, bytes: usize) -> SharedUser {
         let verifiers = vec![Verifier::Argon2id("x".into())];
         let topics = vec!["t".repeat(bytes)];
-        let rule = Rule { effect: Effect::Allow, actions: vec![Action::Publish], topics, max_qos: None, retain: None };
+        let rule = Rule {
+            effect: Effect::Allow,
+            actions: vec![Action::Publish],
+            topics,
+            max_qos: None,
+            retain: None,
+            on_denial: None,
+        };
         User {
             name: name.into(),
             source: "s".into(),

@@ -197,6 +197,7 @@ mod tests {
             topics: vec![topic],
             max_qos: Some(1),
             retain: None,
+            on_denial: None,
         };
         User {
             name: format!("line-{number:05}"),

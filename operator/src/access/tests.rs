@@ -9,6 +9,7 @@ pub(super) fn rule(topic: &str) -> Rule {
         topics: vec![topic.into()],
         max_qos: None,
         retain: None,
+        on_denial: None,
     }
 }
 

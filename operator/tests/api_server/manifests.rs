@@ -177,7 +177,7 @@ const BAD_CLUSTERS: [(&str, &str); 112] = [
     ("{surprise: 1}", "unknown field \"spec.surprise\""),
 ];
 
-const BAD_USERS: [(&str, &str); 25] = [
+const BAD_USERS: [(&str, &str); 26] = [
     ("acl: [{deny: [Subscribe], topics: [a], maxQos: 0}]", "a deny of Subscribe holds for every QoS"),
     ("acl: [{allow: [Subscribe], topics: ['plant/#/x']}]", "# must be the last level"),
     ("acl: [{allow: [Subscribe], topics: ['plant#']}]", "# must be the last level"),
@@ -192,6 +192,7 @@ const BAD_USERS: [(&str, &str); 25] = [
     ("acl: [{topics: [a]}]", "either allow or deny"),
     ("acl: [{allow: [Publish], deny: [Publish], topics: [a]}]", "either allow or deny"),
     ("acl: [{allow: [Publish], topics: []}]", "should have at least 1 items"),
+    ("acl: [{allow: [Publish], topics: [a], onDenial: Ignore}]", "onDenial belongs to a rule with deny"),
     ("acl: [{allow: [Publish], topics: [a], maxQos: 3}]", "less than or equal to 2"),
     ("acl: [{allow: [Subscribe], topics: [a], retain: true}]", "it needs Publish among the actions"),
     ("username: \"press\\n\"", "username must not contain a line break"),

@@ -102,6 +102,18 @@ pub struct Rule {
     /// RETAIN flag of the publishes that the rule applies to; `None` means both.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retain: Option<bool>,
+    /// Only in a rule that denies. `None`: the connection ends if no acknowledgement can carry the refusal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_denial: Option<OnDenial>,
+}
+
+/// What happens to the connection of a client whose publish or subscription a rule denies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnDenial {
+    /// It stays.
+    Ignore,
+    /// It ends.
+    Disconnect,
 }
 
 /// Effect of a rule.
@@ -232,6 +244,9 @@ impl Rule {
         if self.max_qos.is_some_and(|qos| qos > 2) {
             return Err("maxQos must be 0, 1 or 2".into());
         }
+        if self.on_denial.is_some() && self.effect == Effect::Allow {
+            return Err("onDenial belongs to a rule with deny".into());
+        }
         self.topics.iter().try_for_each(|topic| self.check_topic(topic, has_pattern))
     }
 
@@ -324,6 +339,7 @@ mod tests {
                 topics: vec![topic.into()],
                 max_qos: None,
                 retain: None,
+                on_denial: None,
             }],
         }
     }
@@ -345,5 +361,14 @@ mod tests {
     #[test]
     fn a_user_twice_is_refused() {
         assert!(document(vec![user("u", "a"), user("u", "b")]).check().is_err());
+    }
+
+    #[test]
+    fn only_a_deny_has_on_denial_and_other_rules_are_written_without_it() {
+        let allow = user("u", "a").rules.remove(0);
+        assert_eq!(to_json(&allow), br#"{"effect":"Allow","actions":["Publish"],"topics":["a"]}"#);
+        let ignored = Rule { on_denial: Some(OnDenial::Ignore), ..allow };
+        assert!(ignored.check(false).unwrap_err().contains("onDenial"));
+        assert_eq!(Rule { effect: Effect::Deny, ..ignored }.check(false), Ok(()));
     }
 }

@@ -20,6 +20,15 @@ pub enum Action {
     Subscribe,
 }
 
+/// What a deny rule asks for the connection of the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnDenial {
+    /// It stays.
+    Ignore,
+    /// It ends.
+    Disconnect,
+}
+
 /// A rule as in the access document.
 #[derive(Debug, Clone, Copy)]
 pub struct RuleParts<'a> {
@@ -33,6 +42,8 @@ pub struct RuleParts<'a> {
     pub max_qos: Option<QoS>,
     /// Retain flag of the messages to which the rule applies; `None` for both. For publishes only.
     pub retain: Option<bool>,
+    /// For deny rules only. `None` is stricter than to ignore the denial, and less strict than to disconnect.
+    pub on_denial: Option<OnDenial>,
 }
 
 /// Error in a rule; the rules are not enforced.
@@ -88,6 +99,7 @@ struct Rule {
     topics: Vec<Template>,
     max_qos: Option<QoS>,
     retain: Option<bool>,
+    on_denial: Option<OnDenial>,
 }
 
 impl Rules {
@@ -157,11 +169,19 @@ impl Rules {
         is_allowed
     }
 
+    /// Returns what the deciding rule asks for the connection; `None` if it does not say, or no rule applied.
+    pub fn on_denial(&self, decision: Decision) -> Option<OnDenial> {
+        self.rules.get(decision.rule()?)?.on_denial
+    }
+
+    /// Of several deny rules the strictest decides, so that their order has no effect on the connection.
     fn decide(&self, applies: impl Fn(&Rule) -> bool) -> Decision {
-        let mut decision = Decision::NoMatch;
+        let (mut decision, mut strictest) = (Decision::NoMatch, 0);
         for (number, rule) in self.rules.iter().enumerate() {
             match rule.effect {
-                Effect::Deny if applies(rule) => return Decision::Denied(number),
+                Effect::Deny if rule.strictness() > strictest && applies(rule) => {
+                    (decision, strictest) = (Decision::Denied(number), rule.strictness());
+                }
                 Effect::Allow if decision == Decision::NoMatch && applies(rule) => decision = Decision::Allowed(number),
                 Effect::Deny | Effect::Allow => {}
             }
@@ -187,7 +207,17 @@ impl Rule {
             topics: parts.topics.iter().map(compile).collect::<Result<_, _>>()?,
             max_qos: parts.max_qos,
             retain: parts.retain,
+            on_denial: parts.on_denial,
         })
+    }
+
+    /// Returns the rank of a deny rule, from 1.
+    fn strictness(&self) -> u8 {
+        match self.on_denial {
+            Some(OnDenial::Ignore) => 1,
+            None => 2,
+            Some(OnDenial::Disconnect) => 3,
+        }
     }
 
     fn any_topic(&self, identity: Identity<'_>, relation: impl Fn(&Filter) -> bool) -> bool {
@@ -217,6 +247,7 @@ mod tests {
             topics,
             max_qos: None,
             retain: None,
+            on_denial: None,
         }))
     }
 
@@ -264,7 +295,14 @@ mod tests {
     #[test]
     fn a_subscription_passes_in_part_only_at_a_qos_that_holds_for_all_its_topics() {
         let topics = ["a/#".to_owned(), "b".to_owned()];
-        let part = |topics, max_qos| RuleParts { effect: Effect::Allow, actions: BOTH, topics, max_qos, retain: None };
+        let part = |topics, max_qos| RuleParts {
+            effect: Effect::Allow,
+            actions: BOTH,
+            topics,
+            max_qos,
+            retain: None,
+            on_denial: None,
+        };
         let rules = [part(&topics[..1], None), part(&topics[1..], Some(QoS::AtMostOnce))];
         let rules = Rules::compile(rules).unwrap();
         let in_part = |filter: &str, qos| rules.may_subscribe_in_part(ME, &filter.parse().unwrap(), qos);
@@ -275,7 +313,14 @@ mod tests {
     #[test]
     fn qos_and_retain_narrow_a_rule() {
         let topics = ["t".to_owned()];
-        let part = |effect, max_qos, retain| RuleParts { effect, actions: BOTH, topics: &topics, max_qos, retain };
+        let part = |effect, max_qos, retain| RuleParts {
+            effect,
+            actions: BOTH,
+            topics: &topics,
+            max_qos,
+            retain,
+            on_denial: None,
+        };
         let name: Name = "t".parse().unwrap();
         let filter: Filter = "t".parse().unwrap();
 
@@ -294,10 +339,27 @@ mod tests {
     }
 
     #[test]
+    fn the_strictest_deny_decides_in_every_order() {
+        let (topics, effect) = (&["t".to_owned()], Effect::Deny);
+        let part = |on_denial| RuleParts { effect, actions: BOTH, topics, max_qos: None, retain: None, on_denial };
+        let (ignore, disconnect) = (Some(OnDenial::Ignore), Some(OnDenial::Disconnect));
+        for (mild, strict) in [(ignore, ignore), (ignore, None), (ignore, disconnect), (None, disconnect)] {
+            for order in [[mild, strict], [strict, mild]] {
+                let rules = Rules::compile(order.map(part)).unwrap();
+                for decision in [publish(&rules, ME, "t"), subscribe(&rules, ME, "+")] {
+                    assert_eq!(rules.on_denial(decision), strict, "{order:?}");
+                }
+                assert_eq!(rules.on_denial(publish(&rules, ME, "other")), None);
+            }
+        }
+    }
+
+    #[test]
     fn actions_are_apart() {
         let topics = ["t".to_owned()];
         let actions = &[Action::Publish];
-        let part = RuleParts { effect: Effect::Allow, actions, topics: &topics, max_qos: None, retain: None };
+        let part =
+            RuleParts { effect: Effect::Allow, actions, topics: &topics, max_qos: None, retain: None, on_denial: None };
         let rules = Rules::compile([part]).unwrap();
         assert!(publish(&rules, ME, "t").is_allowed());
         assert_eq!(subscribe(&rules, ME, "t"), Decision::NoMatch);

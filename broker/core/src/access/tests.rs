@@ -167,7 +167,7 @@ proptest! {
         let who = Identity { username, client_id };
         let compiled = Rules::compile(rules.iter().map(|rule| {
             let Rule { effect, actions, topics, max_qos, retain } = rule;
-            RuleParts { effect: *effect, actions, topics, max_qos: *max_qos, retain: *retain }
+            RuleParts { effect: *effect, actions, topics, max_qos: *max_qos, retain: *retain, on_denial: None }
         })).unwrap();
         let naive = Naive::new(&rules, who);
         let topics = topics(&asked.split('/').collect::<Vec<_>>(), who);

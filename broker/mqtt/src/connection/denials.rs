@@ -63,7 +63,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let user = self.context.guard.refresh(&self.principal, &self.client_id);
         // A user of another source is also gone when an `MqttUser` takes its name, or a cache is full. Its last rules decide.
         let user = user.or_else(|| (!self.principal.is_in_document()).then(|| self.principal.clone()));
-        let user = user.ok_or(Denied { rule: None, acl: None });
+        let user = user.ok_or_else(Denied::default);
         let Err(denied) = user.and_then(|user| will.check(&*user, &self.client_id)) else { return false };
         self.log_denial("will", &will.topic, &denied);
         self.context.observer.dropped_not_allowed(will.qos);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_codec::{MqttStr, Packet, QoS, ReasonCode};
-use covey_contract::access::{CertificateName, Quotas};
+use covey_contract::access::{CertificateName, OnDenial, Quotas};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -153,12 +153,14 @@ pub trait Principal: Send + Sync + 'static {
 }
 
 /// The rules of a user do not allow an action.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Denied {
     /// Number of the rule that denies it, counted from 1; `None` if no rule allows it.
     pub rule: Option<usize>,
     /// Name of the `MqttAcl` that has the rule; `None` for an own rule of the user.
     pub acl: Option<Box<str>>,
+    /// What the rule asks for the connection; `None` if it does not say.
+    pub on_denial: Option<OnDenial>,
 }
 
 impl fmt::Display for Denied {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use covey_codec::packet::{Ack, Disconnect, Publish};
 use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
+use covey_contract::access::OnDenial;
 use futures::FutureExt;
 
 use super::close::{Closed, Ending};
@@ -95,16 +96,20 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    /// Refuses one publish. MQTT 3.1.1 and QoS 0 have no packet for a refusal, so the connection is closed instead.
+    /// Refuses one publish. MQTT 3.1.1 and QoS 0 have no packet for a refusal, so the connection is closed instead, unless the
+    /// rule asks to ignore the denial. MQTT 3.1.1 then gets a positive acknowledgement ([MQTT-3.3.5-2] of that version).
     fn deny_publish(&mut self, qos: QoS, packet_id: Option<PacketId>, denied: Denied) -> Result<(), Ending> {
         self.context.observer().publish_denied();
-        match packet_id.filter(|_| self.version == ProtocolVersion::V5) {
-            Some(id) => {
-                self.replies.push(Order::Publish, 0, ready(Reply::Denied(id, qos, denied)));
-                Ok(())
+        let reply = match (packet_id, denied.on_denial) {
+            (Some(id), None | Some(OnDenial::Ignore)) if self.version == ProtocolVersion::V5 => {
+                Reply::Denied(id, qos, denied)
             }
-            None => Err(Ending::told(Closed::Auth, ReasonCode::NotAuthorized, "publish is not allowed")),
-        }
+            (Some(id), Some(OnDenial::Ignore)) => acknowledgement(qos)(id, ReasonCode::Success),
+            (None, Some(OnDenial::Ignore)) => return Ok(()),
+            _ => return Err(Ending::told(Closed::Auth, ReasonCode::NotAuthorized, "publish is not allowed")),
+        };
+        self.replies.push(Order::Publish, 0, ready(reply));
+        Ok(())
     }
 
     fn on_puback(&mut self, id: PacketId) -> Result<(), Ending> {

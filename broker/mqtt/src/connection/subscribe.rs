@@ -3,9 +3,10 @@
 
 use covey_codec::packet::{Subscribe, Subscription as Wanted, Unsubscribe};
 use covey_codec::{MqttStr, ReasonCode};
+use covey_contract::access::OnDenial;
 use futures::FutureExt;
 
-use super::close::Ending;
+use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
 use super::open::Connection;
 use super::replies::{Order, Reply};
@@ -20,7 +21,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let (mut refused, mut why) = (Vec::with_capacity(subscribe.subscriptions.len()), None);
         let mut admitted = Vec::with_capacity(subscribe.subscriptions.len());
         for wanted in &subscribe.subscriptions {
-            let refusal = self.refuse_subscription(wanted, &mut why);
+            let refusal = self.refuse_subscription(wanted, &mut why)?;
             refused.push(refusal);
             if refusal.is_none() {
                 admitted.push(self.remember(wanted, identifier));
@@ -38,7 +39,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Returns the reason code if the filter is refused. Sets `why` if it is the first one that the rules deny.
-    fn refuse_subscription(&mut self, wanted: &Wanted, why: &mut Option<Denied>) -> Option<ReasonCode> {
+    ///
+    /// # Errors
+    /// Returns the end of the connection if the rule that denies the filter asks for it.
+    fn refuse_subscription(&mut self, wanted: &Wanted, why: &mut Option<Denied>) -> Result<Option<ReasonCode>, Ending> {
         let qos = wanted.options.qos;
         let allowed = self.principal.may_subscribe(&self.client_id, &wanted.filter, qos);
         let in_part = allowed.is_err()
@@ -50,13 +54,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         {
             self.context.observer().subscribe_denied();
             self.log_denial("subscribe", &wanted.filter, &denied);
+            if denied.on_denial == Some(OnDenial::Disconnect) {
+                return Err(Ending::told(Closed::Auth, ReasonCode::NotAuthorized, "subscription is not allowed"));
+            }
             why.get_or_insert(denied);
-            return Some(ReasonCode::NotAuthorized);
+            return Ok(Some(ReasonCode::NotAuthorized));
         }
         if !self.filters.has_room_for(&wanted.filter, self.context.limits().max_subscriptions) {
-            return Some(ReasonCode::QuotaExceeded);
+            return Ok(Some(ReasonCode::QuotaExceeded));
         }
-        None
+        Ok(None)
     }
 
     /// Records the filter, so that it is checked again when the rules change. The filter stays recorded if the session

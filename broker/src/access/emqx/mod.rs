@@ -94,7 +94,14 @@ pub fn rule<'a>(
 /// Returns a user that may do everything.
 pub(super) fn superuser(username: &str) -> User {
     let actions = vec![Action::Publish, Action::Subscribe];
-    let all = access::Rule { effect: Effect::Allow, actions, topics: vec!["#".into()], max_qos: None, retain: None };
+    let all = access::Rule {
+        effect: Effect::Allow,
+        actions,
+        topics: vec!["#".into()],
+        max_qos: None,
+        retain: None,
+        on_denial: None,
+    };
     User { name: username.to_owned(), ..User::anonymous(vec![all]) }
 }
 

@@ -103,7 +103,7 @@ fn grouped(entries: &[&Entry]) -> Vec<access::Rule> {
     for ((is_allow, max_qos, retain, actions), topics) in groups {
         let actions: Vec<Action> = actions.into_iter().collect();
         let effect = if is_allow { Effect::Allow } else { Effect::Deny };
-        let rule = access::Rule { effect, actions, topics: Vec::new(), max_qos, retain };
+        let rule = access::Rule { effect, actions, topics: Vec::new(), max_qos, retain, on_denial: None };
         rules.extend(topics.chunks(MOST).map(|topics| access::Rule { topics: topics.to_vec(), ..rule.clone() }));
     }
     rules

@@ -102,6 +102,7 @@ pub(super) fn allow(topic: &str) -> Rule {
         topics: vec![topic.into()],
         max_qos: None,
         retain: None,
+        on_denial: None,
     }
 }
 

@@ -90,6 +90,13 @@ spec:
                       maximum: 2.0
                       minimum: 0.0
                       type: integer
+                    onDenial:
+                      description: "What happens to a client that this rule denies a publish or a subscription. Ignore: it stays connected; a publisher at QoS 0 or with MQTT 3.1.1 does not learn that its message is dropped. Disconnect: it is disconnected with 0x87. Absent: it is disconnected only if no acknowledgement can carry the refusal. If several rules deny, the strictest decides."
+                      enum:
+                      - Ignore
+                      - Disconnect
+                      - null
+                      type: string
                     retain:
                       description: "Retain flag of the messages that the rule applies to. Absent: both."
                       type: boolean
@@ -132,6 +139,8 @@ spec:
                     rule: "!has(self.retain) || has(self.allow) && self.allow.exists(a, a == 'Publish') || has(self.deny) && self.deny.exists(a, a == 'Publish')"
                   - message: "a deny of Subscribe holds for every QoS: leave out maxQos, or deny Publish in a rule of its own"
                     rule: "!has(self.maxQos) || !has(self.deny) || !self.deny.exists(a, a == 'Subscribe')"
+                  - message: onDenial belongs to a rule with deny
+                    rule: "!has(self.onDenial) || has(self.deny)"
                 maxItems: 32
                 minItems: 1
                 type: array

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
-use covey_contract::access::{CertificateName, Quotas};
+use covey_contract::access::{CertificateName, OnDenial, Quotas};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -313,7 +313,13 @@ impl Principal for User {
     }
 
     fn may_publish(&self, _client_id: &str, topic: &str, _qos: QoS, _retain: bool) -> Result<(), Denied> {
-        if self.denied.iter().any(|denied| denied == topic) { Err(Denied { rule: None, acl: None }) } else { Ok(()) }
+        let on_denial = match topic {
+            "ignored" => Some(OnDenial::Ignore),
+            "fatal" => Some(OnDenial::Disconnect),
+            _ => None,
+        };
+        let is_denied = self.denied.iter().any(|denied| denied == topic);
+        if is_denied { Err(Denied { on_denial, ..Denied::default() }) } else { Ok(()) }
     }
 
     fn may_subscribe(&self, client_id: &str, filter: &str, qos: QoS) -> Result<(), Denied> {
