@@ -414,6 +414,33 @@ spec:
                       Adds the rules to those of clients without a user name, if the cluster admits
                       them (acl.anonymous). Default false.
                     type: boolean
+                  groups:
+                    description: >-
+                      Adds the rules to those of clients whose token names one of these groups, in
+                      the claim that authentication.jwt.groupsClaim of the cluster names. At most 32.
+                      Names are compared as a whole, and case matters. Connected clients follow a change
+                      of the rules.
+                    items:
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: set
+                  serviceAccounts:
+                    description: >-
+                      Selects the MqttUsers that log in with one of these ServiceAccounts, each
+                      written as <namespace>/<name>. At most 32. A ServiceAccount without an MqttUser cannot
+                      connect.
+                    items:
+                      maxLength: 317
+                      type: string
+                      x-kubernetes-validations:
+                      - message: write a ServiceAccount as <namespace>/<name>, such as apps/collector
+                        rule: self.matches('^[a-z0-9-]+/[a-z0-9.-]+$')
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: set
                   userSelector:
                     description: "Selects MqttUsers of the cluster by their labels; a user of another namespace counts as having the label `covey.io/namespace: <its namespace>`. Absent: none. Empty ({}): all."
                     properties:
@@ -464,6 +491,8 @@ spec:
             x-kubernetes-validations:
             - message: "rules for anonymous clients cannot use {clientId} or {username}: an anonymous client could choose its own topics"
               rule: "!self.subjects.anonymous || !self.rules.exists(r, r.topics.exists(t, t.contains('{clientId}') || t.contains('{username}')))"
+            - message: "rules for groups cannot use {clientId}: a client could choose its own topics; use {username}"
+              rule: "!has(self.subjects.groups) || size(self.subjects.groups) == 0 || !self.rules.exists(r, r.topics.exists(t, t.contains('{clientId}')))"
             - message: "clusterRef cannot change: create another MqttAcl"
               rule: self.clusterRef.name == oldSelf.clusterRef.name
           status:
@@ -814,7 +843,7 @@ spec:
                     description: >-
                       JSON Web Tokens of one issuer, which clients send as their passwords. A client
                       may do what the claim acl of its token allows, a list of rules as in EMQX 5, and
-                      is disconnected when the token ends.
+                      what MqttAcls allow its groups. It is disconnected when the token ends.
                     properties:
                       audience:
                         description: >-
@@ -825,6 +854,11 @@ spec:
                         type: string
                       clientIdClaim:
                         description: "Claim with the only client id that the client may use. Absent: it may choose one."
+                        maxLength: 128
+                        minLength: 1
+                        type: string
+                      groupsClaim:
+                        description: "Claim with the groups of the client: a name, or a list of at most 256 names. The client gets the rules of every MqttAcl that has one of them in subjects.groups. Absent: tokens have no groups."
                         maxLength: 128
                         minLength: 1
                         type: string

@@ -40,6 +40,9 @@ pub(crate) struct Arguments {
     /// IP address of the client, for rows of a database that name addresses.
     #[arg(long)]
     address: Option<IpAddr>,
+    /// Group of a client with a token; may be repeated. The answer is that for a client without rules of its own.
+    #[arg(long = "group", value_name = "GROUP")]
+    groups: Vec<String>,
     #[command(flatten)]
     target: target::Arguments,
 }
@@ -52,12 +55,34 @@ enum Asked {
 
 /// Prints the answer. The exit code is 0 for yes and 1 for no.
 pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
-    let reply = answer(&arguments.target.open().await?, &arguments.request()).await?;
+    let reply = arguments.answer(&arguments.target.open().await?).await?;
     std::io::stdout().write_all(reply.explanation.as_bytes())?;
     Ok(if reply.allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 impl Arguments {
+    async fn answer(&self, target: &Target) -> anyhow::Result<ReviewReply> {
+        if self.groups.is_empty() { answer(target, &self.request()).await } else { self.answer_for_groups(target) }
+    }
+
+    fn answer_for_groups(&self, target: &Target) -> anyhow::Result<ReviewReply> {
+        let Target { cluster, users, acls, .. } = target;
+        if self.user.is_empty() || users.iter().any(|user| user.username() == self.user) {
+            bail!("an MqttUser and a client without user name are in no group; leave out --group");
+        }
+        let groups: Vec<&str> = self.groups.iter().map(String::as_str).collect();
+        if !cluster.spec.authentication.has_members(&self.groups) {
+            return Ok(access::refusal(&format!(
+                "cluster {} has no authentication.jwt.groupsClaim",
+                cluster.name_any()
+            )));
+        }
+        let who = format!("user {:?} in {}", self.user, groups.join(", "));
+        let user = Candidate::member(&self.user, &groups, acls).declared();
+        let user = user.map_err(|problem| anyhow::anyhow!("the rules of {who} cannot be enforced: {problem}"))?;
+        access::answer(&user, &who, &self.request()).map_err(anyhow::Error::msg)
+    }
+
     fn request(&self) -> ReviewRequest {
         let (is_subscription, topic) = (self.action == Asked::Subscribe, self.topic.clone());
         ReviewRequest {
@@ -166,7 +191,9 @@ mod tests {
 apiVersion: covey.io/v1alpha1
 kind: MqttCluster
 metadata: {name: prod}
-spec: {acl: {anonymous: true, anonymousRules: [{allow: [Subscribe], topics: [public/#]}]}}
+spec:
+  acl: {anonymous: true, anonymousRules: [{allow: [Subscribe], topics: [public/#]}]}
+  authentication: {jwt: {jwksUrl: "https://login.example/keys", issuer: login, audience: mqtt, groupsClaim: groups}}
 ---
 apiVersion: covey.io/v1alpha1
 kind: MqttUser
@@ -194,7 +221,7 @@ kind: MqttAcl
 metadata: {name: common}
 spec:
   clusterRef: {name: prod}
-  subjects: {userSelector: {matchLabels: {tier: edge}}, anonymous: true}
+  subjects: {userSelector: {matchLabels: {tier: edge}}, anonymous: true, groups: [ops]}
   rules:
   - {allow: [Publish], topics: ["status/#"]}
   - {deny: [Publish], topics: ["status/secret"], onDenial: Disconnect}
@@ -204,7 +231,7 @@ spec:
         let manifests = crate::manifest::read(&["test.yaml".into()], &[MANIFESTS.to_owned()])?;
         let cli = Cli::try_parse_from(["can-i"].iter().chain(arguments))?;
         let target = cli.arguments.target.select(&manifests)?;
-        let reply = answer(&target, &cli.arguments.request()).now_or_never().unwrap()?;
+        let reply = cli.arguments.answer(&target).now_or_never().unwrap()?;
         Ok((reply.allowed, reply.explanation))
     }
 
@@ -248,6 +275,15 @@ spec:
         assert!(text.contains("  3. allow") && text.contains("  rule 1 of MqttAcl common: allow"), "{text}");
         assert!(asked(&["", "publish", "status/up"]).unwrap().0);
         assert!(!asked(&["dispatcher", "publish", "status/up"]).unwrap().0, "it lacks the label");
+    }
+
+    #[test]
+    fn a_client_with_a_token_is_asked_for_by_its_groups() {
+        let (is_allowed, text) = asked(&["ann", "publish", "status/up", "--group", "dev", "--group", "ops"]).unwrap();
+        assert!(is_allowed && text.starts_with("yes: rule 1 of MqttAcl common allows it"), "{text}");
+        assert!(!asked(&["ann", "publish", "status/secret", "--group", "ops"]).unwrap().0);
+        assert!(!asked(&["ann", "publish", "status/up", "--group", "dev"]).unwrap().0);
+        assert!(asked(&["dispatcher", "publish", "status/up", "--group", "ops"]).is_err());
     }
 
     #[test]

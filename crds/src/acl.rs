@@ -42,6 +42,8 @@ use crate::user::ClusterRef;
 #[schemars(extend("x-kubernetes-validations" = json!([
     {"rule": "!self.subjects.anonymous || !self.rules.exists(r, r.topics.exists(t, t.contains('{clientId}') || t.contains('{username}')))",
      "message": "rules for anonymous clients cannot use {clientId} or {username}: an anonymous client could choose its own topics"},
+    {"rule": "!has(self.subjects.groups) || size(self.subjects.groups) == 0 || !self.rules.exists(r, r.topics.exists(t, t.contains('{clientId}')))",
+     "message": "rules for groups cannot use {clientId}: a client could choose its own topics; use {username}"},
     {"rule": "self.clusterRef.name == oldSelf.clusterRef.name",
      "message": "clusterRef cannot change: create another MqttAcl"},
 ])))]
@@ -65,6 +67,40 @@ pub struct Subjects {
     pub user_selector: Option<LabelSelector>,
     /// Adds the rules to those of clients without a user name, if the cluster admits them (acl.anonymous). Default false.
     pub anonymous: bool,
+    /// Adds the rules to those of clients whose token names one of these groups, in the claim that authentication.jwt.groupsClaim of the cluster names. At most 32. Names are compared as a whole, and case matters. Connected clients follow a change of the rules.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "groups")]
+    pub groups: Vec<String>,
+    /// Selects the MqttUsers that log in with one of these ServiceAccounts, each written as <namespace>/<name>. At most 32. A ServiceAccount without an MqttUser cannot connect.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "service_accounts")]
+    pub service_accounts: Vec<String>,
+}
+
+/// Returns the schema of a list of groups.
+pub(crate) fn groups(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    schemars::json_schema!({
+        "type": "array",
+        "maxItems": 32,
+        "x-kubernetes-list-type": "set",
+        "items": {"type": "string", "minLength": 1, "maxLength": 256}
+    })
+}
+
+fn service_accounts(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    schemars::json_schema!({
+        "type": "array",
+        "maxItems": 32,
+        "x-kubernetes-list-type": "set",
+        "items": {
+            "type": "string",
+            "maxLength": 317,
+            "x-kubernetes-validations": [
+                {"rule": "self.matches('^[a-z0-9-]+/[a-z0-9.-]+$')",
+                 "message": "write a ServiceAccount as <namespace>/<name>, such as apps/collector"}
+            ]
+        }
+    })
 }
 
 /// Observed state of the rules.

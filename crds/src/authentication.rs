@@ -15,12 +15,19 @@ pub struct UserSources {
     /// A database with users and their rules. The defaults fit the tables of EMQX 4. While it does not answer, new clients with users of it are refused with 0x88.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sql: Option<Sql>,
-    /// JSON Web Tokens of one issuer, which clients send as their passwords. A client may do what the claim acl of its token allows, a list of rules as in EMQX 5, and is disconnected when the token ends.
+    /// JSON Web Tokens of one issuer, which clients send as their passwords. A client may do what the claim acl of its token allows, a list of rules as in EMQX 5, and what MqttAcls allow its groups. It is disconnected when the token ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwt: Option<Jwt>,
     /// An HTTP service that admits or refuses clients, and answers as it does to EMQX 5. It is asked when a client connects. While it does not answer, new clients with users of it are refused with 0x88.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<Http>,
+}
+
+impl UserSources {
+    /// Returns whether a client can be in one of these groups.
+    pub fn has_members(&self, groups: &[String]) -> bool {
+        !groups.is_empty() && self.jwt.as_ref().is_some_and(|jwt| jwt.groups_claim.is_some())
+    }
 }
 
 /// An HTTP service that admits clients.
@@ -76,6 +83,10 @@ pub struct Jwt {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 128))]
     pub client_id_claim: Option<String>,
+    /// Claim with the groups of the client: a name, or a list of at most 256 names. The client gets the rules of every MqttAcl that has one of them in subjects.groups. Absent: tokens have no groups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 128))]
+    pub groups_claim: Option<String>,
 }
 
 /// A database with users and their rules.

@@ -132,7 +132,7 @@ impl Access {
             let username = if self.accepts(Credentials::Password) { client.username } else { "" };
             passwords.check(users, &Client { username, ..client }).await
         } else {
-            look_up(&sources, client).await.and_then(|principal| unreserved(principal, users))
+            look_up(&sources, client).await.and_then(|principal| complete(&principal, users))
         };
         // Nobody hashes a password that is longer.
         let has_failed = matches!(found, Err(Refused::Unknown | Refused::Wrong));
@@ -154,7 +154,7 @@ impl Access {
             return Ok(principal);
         }
         let issuer = self.sources().into_iter().find(|source| source.kind() == Credentials::Jwt);
-        unreserved(issuer.ok_or(Refused::Unknown)?.verify_token(client)?, &users)
+        complete(&issuer.ok_or(Refused::Unknown)?.verify_token(client)?, &users)
     }
 
     /// Returns the user of the document if the password is a token of its ServiceAccount.
@@ -213,7 +213,8 @@ async fn look_up(sources: &[&dyn UserSource], client: Client<'_>) -> Identified 
     Err(Refused::Unknown)
 }
 
-/// Refuses the user of a source if the document has its name. A token may name another user than CONNECT.
-fn unreserved(principal: Arc<Principal>, users: &Users) -> Identified {
-    if users.has(principal.name()) { Err(Refused::Wrong) } else { Ok(principal) }
+/// Returns the user of a source with the rules of its groups. Refuses it if the document has its name: a token may name another
+/// user than CONNECT.
+fn complete(principal: &Arc<Principal>, users: &Users) -> Identified {
+    principal.with_present_rules(users).filter(|_| !users.has(principal.name())).ok_or(Refused::Wrong)
 }

@@ -21,6 +21,7 @@ mod hashing;
 mod http;
 mod jwt;
 mod login;
+mod membership;
 mod observer;
 mod proof;
 mod question;
@@ -346,8 +347,8 @@ impl Access {
     pub fn refresh(&self, principal: &Arc<Principal>, client_id: &str) -> Option<Arc<Principal>> {
         let users = self.inner.users.load();
         let users = users.as_ref()?;
-        let present = if let Some(grant) = principal.grant() {
-            principal.with_present_rules(grant).filter(|_| users.get(principal.name()).is_none())
+        let present = if !principal.is_in_document() {
+            principal.with_present_rules(users).filter(|_| users.get(principal.name()).is_none())
         } else if principal.is_anonymous() {
             self.inner.options.anonymous.then(|| users.anonymous())
         } else {

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::membership::Membership;
 use super::observer::Observer;
 use super::users::Principal;
 use super::verify::Passwords;
@@ -128,16 +129,18 @@ pub(super) struct Grant {
     rules: ArcSwapOption<Rules>,
     /// When the client must have logged in again; `None` if never.
     ends: Option<Instant>,
+    /// `None` if the client is in no group.
+    pub(super) membership: Option<Membership>,
 }
 
 impl Grant {
     pub(super) fn new(rules: Rules) -> Arc<Self> {
-        Self::until(rules, None)
+        Self::until(rules, None, None)
     }
 
     /// Returns a grant that ends by itself.
-    pub(super) fn until(rules: Rules, ends: Option<Instant>) -> Arc<Self> {
-        Arc::new(Self { rules: ArcSwapOption::from_pointee(rules), ends })
+    pub(super) fn until(rules: Rules, ends: Option<Instant>, membership: Option<Membership>) -> Arc<Self> {
+        Arc::new(Self { rules: ArcSwapOption::from_pointee(rules), ends, membership })
     }
 
     /// Returns the moment of a Unix time in seconds, for [`until`](Self::until); `None` if it is too far away for the clock.

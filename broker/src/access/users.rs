@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use covey_codec::{MqttStr, QoS};
-use covey_contract::access::{self as contract, CertificateName, Document, Error, SharedUser, User};
+use covey_contract::access::{self as contract, CertificateName, Document, Error, SharedUser, User, group_of_entry};
 use covey_core::access::{Action, ClientIdPattern, Decision, Effect, Identity, OnDenial, RuleParts, Rules};
 use covey_core::topic::{Filter, Name, Subscription};
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ pub(super) struct Users {
     pub(super) rules: u32,
     /// Users by user name.
     by_name: HashMap<Arc<str>, Arc<Principal>>,
+    /// The entries of groups, by the name of the group.
+    by_group: HashMap<Box<str>, Arc<Principal>>,
     /// Users by the names of their certificates.
     by_certificate: HashMap<CertificateName, Vec<Arc<Principal>>>,
     /// User of clients without user name; it has no rights if the document does not define it.
@@ -44,7 +46,7 @@ impl Users {
         observer: &Arc<dyn Observer>,
     ) -> Result<Self, Error> {
         let compile = |user: &SharedUser| {
-            let known = before.and_then(|before| before.get(&user.name)).filter(|known| known.entry == *user);
+            let known = before.and_then(|before| before.entry(&user.name)).filter(|known| known.entry == *user);
             if let Some(known) = known {
                 return Ok(known.clone());
             }
@@ -52,6 +54,9 @@ impl Users {
             compiled.map(Arc::new).map_err(|problem| Error::User { user: user.name.clone(), problem })
         };
         let list: Vec<Arc<Principal>> = document.users.iter().map(compile).collect::<Result<_, _>>()?;
+        let rules = count(list.iter().map(|principal| principal.rules.len()).sum());
+        let (groups, list): (Vec<_>, Vec<_>) =
+            list.into_iter().partition(|principal| principal.entry.group().is_some());
         let named = list.iter().find(|principal| principal.name.is_empty());
         let anonymous = match named {
             Some(principal) => principal.clone(),
@@ -69,7 +74,8 @@ impl Users {
         Ok(Self {
             revision: document.revision,
             hash: document.hash(),
-            rules: count(list.iter().map(|principal| principal.rules.len()).sum()),
+            rules,
+            by_group: groups.iter().filter_map(|group| Some((group.entry.group()?.into(), group.clone()))).collect(),
             work,
             anonymous,
             by_certificate,
@@ -83,6 +89,11 @@ impl Users {
 
     pub(super) fn get(&self, name: &str) -> Option<&Arc<Principal>> {
         self.by_name.get(name)
+    }
+
+    /// Returns the user or the group with this name in the document.
+    fn entry(&self, name: &str) -> Option<&Arc<Principal>> {
+        group_of_entry(name).map_or_else(|| self.get(name), |group| self.by_group.get(group))
     }
 
     /// Returns whether the name is that of a user. "" is nobody's: it stands for anonymous clients.
@@ -108,9 +119,10 @@ impl Users {
             .filter_map(|user| user.proofs.last_use_of_previous().map(|time| (user.name().into(), time)))
     }
 
-    /// Returns the users as the document has them, sorted by name.
+    /// Returns the users and groups as the document has them, sorted by name.
     pub(super) fn document(&self) -> Vec<SharedUser> {
-        let mut users: Vec<SharedUser> = self.by_name.values().map(|principal| principal.entry.clone()).collect();
+        let all = self.by_name.values().chain(self.by_group.values());
+        let mut users: Vec<SharedUser> = all.map(|principal| principal.entry.clone()).collect();
         users.sort_by(|a, b| a.name.cmp(&b.name));
         users
     }
@@ -140,8 +152,17 @@ pub struct Principal {
     /// When the token ends with which a client has proved to be this user of the document.
     token_ends: Option<Instant>,
     /// Where the rules come from if the user is not in the document.
-    grant: Option<Arc<Grant>>,
+    granted: Option<Granted>,
     observer: Arc<dyn Observer>,
+}
+
+/// What the rules of a user of another source consist of.
+struct Granted {
+    grant: Arc<Grant>,
+    /// The rules of the grant. They come first.
+    own: Arc<Rules>,
+    /// The entries of the client's groups, in the order of their rules.
+    groups: Vec<Arc<Principal>>,
 }
 
 impl fmt::Debug for Principal {
@@ -159,7 +180,7 @@ impl Principal {
             rules: Arc::default(),
             proofs: Proofs::default(),
             token_ends: None,
-            grant: None,
+            granted: None,
             observer: observer.clone(),
         }
     }
@@ -174,18 +195,31 @@ impl Principal {
         })
     }
 
-    /// Returns a user of another source, with the rules that it has now. `None` if they were taken back.
+    /// Returns a user of another source with the rules of its grant, and still without those of its groups. `None` if they were
+    /// taken back.
     pub(super) fn granted(name: &str, grant: &Arc<Grant>, observer: &Arc<dyn Observer>) -> Option<Arc<Self>> {
-        let rules = grant.rules()?;
-        let entry = User { name: name.to_owned(), ..User::anonymous(vec![]) };
-        Some(Arc::new(Self { rules, grant: Some(grant.clone()), ..Self::without_rights(entry.into(), observer) }))
+        let granted = Granted { grant: grant.clone(), own: grant.rules()?, groups: vec![] };
+        Some(Self::composed(User { name: name.to_owned(), ..User::anonymous(vec![]) }.into(), granted, observer))
     }
 
-    /// Returns this user of another source with the rules that it has now, and itself if they are the same. `None` if they
-    /// were taken back.
-    pub(super) fn with_present_rules(self: &Arc<Self>, grant: &Arc<Grant>) -> Option<Arc<Self>> {
-        let is_same = Arc::ptr_eq(&grant.rules()?, &self.rules);
-        if is_same { Some(self.clone()) } else { Self::granted(&self.name, grant, &self.observer) }
+    fn composed(entry: SharedUser, granted: Granted, observer: &Arc<dyn Observer>) -> Arc<Self> {
+        let Granted { own, groups, .. } = &granted;
+        let all = std::iter::once(own).chain(groups.iter().map(|group| &group.rules));
+        let rules = if groups.is_empty() { own.clone() } else { Arc::new(Rules::joined(all)) };
+        Arc::new(Self { rules, granted: Some(granted), ..Self::without_rights(entry, observer) })
+    }
+
+    /// Returns this user of another source with the rules that it and its groups have now, and itself if they are the same. `None`
+    /// if they were taken back, and for a user of the document.
+    pub(super) fn with_present_rules(self: &Arc<Self>, users: &Users) -> Option<Arc<Self>> {
+        let former = self.granted.as_ref()?;
+        let (grant, own) = (former.grant.clone(), former.grant.rules()?);
+        let names = grant.membership.iter().flat_map(|membership| membership.groups.iter());
+        let groups: Vec<Arc<Self>> = names.filter_map(|group| users.by_group.get(group)).cloned().collect();
+        if Arc::ptr_eq(&own, &former.own) && groups.iter().map(Arc::as_ptr).eq(former.groups.iter().map(Arc::as_ptr)) {
+            return Some(self.clone());
+        }
+        Some(Self::composed(self.entry.clone(), Granted { grant, own, groups }, &self.observer))
     }
 
     /// Returns this user of the document for a client whose token ends at this time; `None` is never.
@@ -202,14 +236,9 @@ impl Principal {
         if Arc::ptr_eq(&self.rules, &present.rules) { self.clone() } else { present.until(self.token_ends) }
     }
 
-    /// Returns the grant of a user of another source.
-    pub(super) fn grant(&self) -> Option<&Arc<Grant>> {
-        self.grant.as_ref()
-    }
-
     /// Returns whether the user is one of the access document.
     pub fn is_in_document(&self) -> bool {
-        self.grant.is_none()
+        self.granted.is_none()
     }
 
     /// Returns the user as the document has it. That of another source has only its name.
@@ -219,7 +248,7 @@ impl Principal {
 
     /// Returns when the client must have logged in again; `None` if never.
     pub fn ends(&self) -> Option<Instant> {
-        self.grant.as_ref().map_or(self.token_ends, |grant| grant.ends())
+        self.granted.as_ref().map_or(self.token_ends, |granted| granted.grant.ends())
     }
 
     /// Returns the user name.
@@ -229,7 +258,13 @@ impl Principal {
 
     /// Returns the `MqttAcl` that the rule at this position is from, and its number there; `None` for an own rule.
     pub fn shared_rule(&self, position: usize) -> Option<(&str, usize)> {
-        self.entry.shared_rule(position)
+        let Some(granted) = &self.granted else { return self.entry.shared_rule(position) };
+        let mut position = position.checked_sub(granted.own.len())?;
+        for group in &granted.groups {
+            let Some(later) = position.checked_sub(group.rules.len()) else { return group.shared_rule(position) };
+            position = later;
+        }
+        None
     }
 
     /// Returns what the deciding rule asks for the connection; `None` if it does not say.
@@ -253,7 +288,7 @@ impl Principal {
     /// Decides whether the user may publish to the topic. An invalid topic name is denied.
     pub fn may_publish(&self, client_id: &str, topic: &str, qos: QoS, retain: bool) -> Decision {
         let decision = topic.parse::<Name>().map_or(Decision::NoMatch, |topic| {
-            self.rules.decide_publish(self.identity(client_id), &topic, qos, retain)
+            self.decide(|rules| rules.decide_publish(self.identity(client_id), &topic, qos, retain))
         });
         self.count(Action::Publish, decision)
     }
@@ -263,7 +298,7 @@ impl Principal {
     pub fn may_subscribe(&self, client_id: &str, filter: &str, qos: QoS) -> Decision {
         let asked = MqttStr::new(filter).ok().and_then(|text| Subscription::new(&text).ok());
         let decision = asked.map_or(Decision::NoMatch, |asked| {
-            self.rules.decide_subscribe(self.identity(client_id), &asked.filter, qos)
+            self.decide(|rules| rules.decide_subscribe(self.identity(client_id), &asked.filter, qos))
         });
         self.count(Action::Subscribe, decision)
     }
@@ -279,8 +314,21 @@ impl Principal {
     pub fn may_receive(&self, client_id: &str, topic: &MqttStr) -> bool {
         let filter = Filter::new(topic.clone());
         filter.is_ok_and(|filter| {
-            self.rules.decide_subscribe(self.identity(client_id), &filter, QoS::AtMostOnce).is_allowed()
+            self.decide(|rules| rules.decide_subscribe(self.identity(client_id), &filter, QoS::AtMostOnce)).is_allowed()
         })
+    }
+
+    /// Returns the decision of the rules. What only a group allows is not allowed if the client's own list denies it.
+    fn decide(&self, ask: impl Fn(&Rules) -> Decision) -> Decision {
+        let decision = ask(&self.rules);
+        if let (Decision::Allowed(position), Some(Granted { grant, own, .. })) = (decision, &self.granted)
+            && let Some(membership) = &grant.membership
+            && position >= own.len()
+            && ask(&membership.denies) != Decision::NoMatch
+        {
+            return Decision::NoMatch;
+        }
+        decision
     }
 
     fn identity<'a>(&'a self, client_id: &'a str) -> Identity<'a> {

@@ -433,7 +433,7 @@ impl Cluster {
                 .map(|(broker, ordinal)| self.broker_report(broker, ordinal))
                 .collect(),
             proxy,
-            users: document.users.iter().map(|user| output::user(user, password(&user.name))).collect(),
+            users: document.without_groups().map(|user| output::user(user, password(&user.name))).collect(),
         })
     }
 

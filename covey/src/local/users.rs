@@ -104,6 +104,7 @@ pub(super) fn complaints(users: &[User], projection: &Projection) -> Vec<String>
         Some(format!("MqttAcl {acl}: topics with {{clientId}} need a clientIdPattern, which is missing for {users}"))
     };
     let mut complaints: Vec<String> = projection.acls.iter().filter_map(lacking).collect();
+    complaints.extend(projection.acls.values().filter_map(|outcome| outcome.group_problem.clone()));
     for user in users {
         let name = user.object.name_any();
         let complaint = match projection.outcomes.get(&name) {

@@ -1,17 +1,17 @@
 //! Changes the rules of some users in a projection without projecting the others again. Pure.
 //!
-//! Invariant: the result is that of [`project`] for all users, or there is none.
+//! Invariant: the result is that of [`project`](super::project) for all users, or there is none.
 
 use std::sync::Arc;
 
 use covey_contract::access::{Changes, DOCUMENT_BYTES, Document, SharedUser, USER_BYTES};
 use jiff::Timestamp;
 
-use super::{Candidate, Outcome, Projection, RuleSet, number, project};
+use super::{Candidate, Outcome, Projection, RuleSet, number, project_candidates};
 
 /// Returns the projection after a change of the own rules of `edited`, and of nothing else. `None` if all users must be
 /// projected: one of these is or was not included as it is, or users compete for room. The other parameters are those of
-/// [`project`].
+/// [`project`](super::project).
 pub(crate) fn amend(
     mut all: Projection,
     seen: u64,
@@ -22,7 +22,9 @@ pub(crate) fn amend(
     let includes = |projection: &Projection| {
         edited.iter().all(|user| projection.outcomes.get(&user.object) == Some(&Outcome::Included))
     };
-    if !includes(&all) || all.outcomes.values().any(|outcome| *outcome == Outcome::TooLarge) {
+    let is_full = all.outcomes.values().any(|outcome| *outcome == Outcome::TooLarge)
+        || all.acls.values().any(|acl| acl.without_room.is_some());
+    if !includes(&all) || is_full {
         return None;
     }
     let mut document = all.document.clone();
@@ -30,7 +32,8 @@ pub(crate) fn amend(
     let mut positions = edited.iter().map(position).collect::<Option<Vec<usize>>>()?;
     positions.sort_unstable();
     let users = positions.iter().filter_map(|position| document.users.get(*position).cloned()).collect();
-    let part = project(Some(&Document { users, ..document }), 0, None, acls, edited, now).ok().filter(includes)?;
+    let part =
+        project_candidates(Some(&Document { users, ..document }), 0, None, acls, edited, now).ok().filter(includes)?;
     all.bytes += part.bytes;
     for (position, user) in positions.into_iter().zip(part.document.users) {
         all.bytes -= std::mem::replace(document.users.get_mut(position)?, user).bytes();

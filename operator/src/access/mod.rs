@@ -7,6 +7,7 @@
 mod amend;
 mod capacity;
 mod entry;
+mod groups;
 pub mod record;
 mod removals;
 mod rule_set;
@@ -145,7 +146,7 @@ fn check_placeholders(user: &MqttUser, rules: &[Rule]) -> Result<(), String> {
     Ok(())
 }
 
-/// Projects all users of a cluster.
+/// Projects all users of a cluster, and the groups that its `MqttAcl`s name.
 ///
 /// `previous` is the document of record. `seen` is the highest revision that any node has reported, as enforced or
 /// refused, or that the record or the memory contains. `anonymous` are the rules of clients without a user name, absent
@@ -154,6 +155,25 @@ fn check_placeholders(user: &MqttUser, rules: &[Rule]) -> Result<(), String> {
 /// # Errors
 /// If a password cannot be hashed.
 pub fn project<C: Borrow<Candidate>>(
+    previous: Option<&Document>,
+    seen: u64,
+    anonymous: Option<&[Rule]>,
+    acls: &[Arc<RuleSet>],
+    candidates: &[C],
+    now: Timestamp,
+) -> Result<Projection, Error> {
+    let groups = groups::candidates(acls, previous);
+    let all: Vec<&Candidate> = candidates.iter().map(Borrow::borrow).chain(&groups).collect();
+    let mut projection = project_candidates(previous, seen, anonymous, acls, &all, now)?;
+    for group in &groups {
+        projection.outcomes.remove(&group.object);
+        projection.changed.remove(&group.object);
+    }
+    Ok(projection)
+}
+
+/// Projects these candidates and no others. The parameters are those of [`project`].
+fn project_candidates<C: Borrow<Candidate>>(
     previous: Option<&Document>,
     seen: u64,
     anonymous: Option<&[Rule]>,
@@ -245,6 +265,9 @@ fn admit<'a>(
         (Err(problem), _) => {
             let kept = partly.or_else(|| previous.clone());
             (kept.and_then(|kept| entry(kept, None)), Outcome::Invalid { problem })
+        }
+        (Ok(wanted), _) if wanted.group().is_some() => {
+            (if wanted.rules.is_empty() { None } else { entry(wanted, None) }, Outcome::Included)
         }
         (Ok(wanted), _) if wanted.verifiers.is_empty() => (None, Outcome::NoCredential),
         (Ok(wanted), Some(_)) => (entry(wanted, partly), Outcome::Included),

@@ -63,7 +63,7 @@ impl Removals {
     ) -> Option<HeldRemoval> {
         let present: BTreeSet<&str> = present.iter().map(|user| user.username.as_str()).collect();
         let is_absent = |user: &&SharedUser| !user.name.is_empty() && !present.contains(user.name.as_str());
-        let gone: Vec<&SharedUser> = previous.users.iter().filter(is_absent).collect();
+        let gone: Vec<&SharedUser> = previous.without_groups().filter(is_absent).collect();
         let names: BTreeSet<String> = gone.iter().map(|user| user.name.clone()).collect();
         if !std::mem::replace(&mut self.is_known, true) && was_held {
             self.held.clone_from(&names);
@@ -72,7 +72,7 @@ impl Removals {
         self.held.retain(|name| names.contains(name));
         let more = names.difference(&self.counted).count();
         self.counted.clone_from(&names);
-        if more > 0 && self.are_too_many(more, previous.users.len(), now) {
+        if more > 0 && self.are_too_many(more, previous.without_groups().count(), now) {
             self.held = names;
         }
         let held: Vec<&SharedUser> = gone.into_iter().filter(|user| self.held.contains(&user.name)).collect();

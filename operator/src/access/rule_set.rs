@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use covey_contract::access::{Effect, Portion, Rule, SharedUser, USER_BYTES, User};
-use covey_crds::{AclRule, MqttAcl, MqttUser, Subjects};
+use covey_contract::access::{Effect, Portion, Rule, SharedUser, USER_BYTES, User, group_of_entry};
+use covey_crds::{AclRule, MqttAcl, MqttUser, Subjects, format};
 use kube::ResourceExt as _;
 use kube::core::{Selector, SelectorExt as _};
 
@@ -33,6 +33,10 @@ pub struct RuleSet {
     selector: Option<Selector>,
     /// Whether the rules hold for clients without a user name.
     is_for_anonymous: bool,
+    /// Groups for whose clients the rules hold. Absent if that is not known: it is taken to be all of them.
+    pub(super) groups: Option<Vec<String>>,
+    /// Selects users by their ServiceAccounts, as `<namespace>/<name>`.
+    service_accounts: Vec<String>,
     /// The rules, or a sentence that says what is wrong with them.
     rules: Result<Variants, String>,
 }
@@ -63,9 +67,11 @@ pub struct AclOutcome {
     pub without_room: Option<Affected>,
     /// What is wrong with the rules, if they cannot be enforced.
     pub problem: Option<String>,
+    /// Why one of its groups does not get the rules, if they can be enforced for others.
+    pub group_problem: Option<String>,
 }
 
-/// `MqttUser`s that do not get all rules.
+/// `MqttUser`s and groups that do not get all rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Affected {
     pub count: usize,
@@ -75,7 +81,10 @@ pub struct Affected {
 
 impl fmt::Display for Affected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "MqttUser {}", self.first)?;
+        match group_of_entry(&self.first) {
+            Some(group) => write!(f, "group {group:?}")?,
+            None => write!(f, "MqttUser {}", self.first)?,
+        }
         if self.count > 1 { write!(f, " and {} more", self.count - 1) } else { Ok(()) }
     }
 }
@@ -95,10 +104,13 @@ impl From<&MqttAcl> for RuleSet {
 }
 
 impl RuleSet {
-    /// Returns the rules of an object that cannot be parsed. Without subjects it is taken to select every user.
+    /// Returns the rules of an object that cannot be parsed. Without subjects it is taken to select every user and group.
     pub(crate) fn unreadable(object: String, subjects: Option<Subjects>, problem: String) -> Self {
-        let all = || Subjects { user_selector: Some(Selector::default().into()), anonymous: true };
-        Self::new(object, None, &subjects.unwrap_or_else(all), Err(problem))
+        if let Some(subjects) = subjects {
+            return Self::new(object, None, &subjects, Err(problem));
+        }
+        let all = Subjects { user_selector: Some(Selector::default().into()), anonymous: true, ..Subjects::default() };
+        Self { groups: None, ..Self::new(object, None, &all, Err(problem)) }
     }
 
     fn new(
@@ -112,7 +124,8 @@ impl RuleSet {
             Ok(selector) => (selector, rules.map(Variants::new)),
             Err(error) => (Some(Selector::default()), Err(format!("subjects.userSelector: {error}"))),
         };
-        Self { object, version, selector, is_for_anonymous: subjects.anonymous, rules }
+        let (groups, service_accounts) = (Some(subjects.groups.clone()), subjects.service_accounts.clone());
+        Self { object, version, selector, is_for_anonymous: subjects.anonymous, groups, service_accounts, rules }
     }
 
     /// Returns what is wrong with the rules, if they cannot be enforced.
@@ -126,7 +139,10 @@ impl RuleSet {
     }
 
     fn selects(&self, user: &MqttUser) -> bool {
-        self.selector.as_ref().is_some_and(|selector| selector.matches(&guest::labels(user)))
+        let account = user.spec.authentication.service_account.as_ref().map(|account| account.name.as_str());
+        let account = user.metadata.namespace.as_deref().zip(account);
+        account.is_some_and(|account| self.service_accounts.iter().any(|named| named.split_once('/') == Some(account)))
+            || self.selector.as_ref().is_some_and(|selector| selector.matches(&guest::labels(user)))
     }
 
     /// Returns whether a user without client id pattern gets less than others.
@@ -143,6 +159,18 @@ fn check(subjects: &Subjects, rules: &[AclRule]) -> Result<Vec<Rule>, String> {
         let problem = "rules for anonymous clients cannot use {clientId} or {username}: an anonymous client could choose \
                        its own topics";
         return Err(problem.into());
+    }
+    if !subjects.groups.is_empty() && rules.iter().flat_map(|rule| &rule.topics).any(|topic| topic.contains(CLIENT_ID))
+    {
+        return Err(
+            "rules for groups cannot use {clientId}: a client could choose its own topics; use {username}".into()
+        );
+    }
+    let is_account = |account: &String| {
+        account.split_once('/').is_some_and(|(from, name)| [from, name].into_iter().all(format::is_object_name))
+    };
+    if !subjects.service_accounts.iter().all(is_account) {
+        return Err("write a ServiceAccount as <namespace>/<name>, such as apps/collector".into());
     }
     match SharedUser::from(User::anonymous(rules.clone())).bytes() {
         bytes if bytes > ACL_BYTES => {
@@ -248,7 +276,13 @@ pub(super) fn outcomes<'a>(
         let has_no_room = users.get(&candidate.object) == Some(&Outcome::TooLarge);
         for set in candidate.acls.iter().flatten() {
             let Some(outcome) = outcomes.get_mut(&set.object) else { continue };
-            outcome.users += 1;
+            match (group_of_entry(&candidate.username), users.get(&candidate.object)) {
+                (None, _) => outcome.users += 1,
+                (Some(group), Some(Outcome::Invalid { problem })) => {
+                    outcome.group_problem = Some(format!("the rules of group {group:?} stay as they were: {problem}"));
+                }
+                (Some(_), _) => {}
+            }
             if candidate.client_id_pattern.is_none() && set.needs_pattern() {
                 Affected::add(&mut outcome.without_pattern, candidate);
             }
@@ -336,6 +370,17 @@ mod tests {
         assert_eq!(same.document, first.document);
         let gone = run(Some(&first.document), &sets(&acls[1..]), &users);
         assert_eq!((topics(&gone, "edge"), topics(&gone, "office")), (vec!["own".into(), "edge".into()], vec![]));
+    }
+
+    #[test]
+    fn a_service_account_selects_its_users_in_its_namespace_only() {
+        let of = |account: &str| acl("a", &format!("subjects: {{serviceAccounts: [{account}]}}, rules: []"));
+        let pod = user("pod", "authentication: {serviceAccount: {name: collector}}");
+        for (account, is_selected) in [("floor/collector", true), ("apps/collector", false), ("floor/pod", false)] {
+            assert_eq!(RuleSet::from(&of(account)).selects(&pod), is_selected, "{account}");
+        }
+        assert!(!RuleSet::from(&of("floor/collector")).selects(&user("collector", "acl: []")));
+        assert!(RuleSet::from(&of("collector")).problem().unwrap().contains("<namespace>/<name>"));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_crds::condition::{OF_ACL, READY, reason};
-use covey_crds::{MqttAcl, MqttAclStatus};
+use covey_crds::{MqttAcl, MqttAclStatus, UserSources};
 use jiff::Timestamp;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client, ResourceExt as _};
@@ -74,16 +74,17 @@ impl Since {
     }
 }
 
-/// Builds the status.
+/// Builds the status. `sources` are those of the cluster.
 pub(crate) fn status(
     acl: &MqttAcl,
+    sources: &UserSources,
     outcome: &AclOutcome,
     since: &Since,
     nodes: &[Node],
     now: Timestamp,
 ) -> MqttAclStatus {
     let before = acl.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
-    let (generation, ready) = (acl.metadata.generation, ready(acl, outcome, since.of(acl), nodes));
+    let (generation, ready) = (acl.metadata.generation, ready(acl, sources, outcome, since.of(acl), nodes));
     MqttAclStatus {
         observed_generation: generation,
         users: Some(i64::try_from(outcome.users).unwrap_or(i64::MAX)),
@@ -91,13 +92,15 @@ pub(crate) fn status(
     }
 }
 
-fn ready(acl: &MqttAcl, outcome: &AclOutcome, since: u64, nodes: &[Node]) -> Draft {
+fn ready(acl: &MqttAcl, sources: &UserSources, outcome: &AclOutcome, since: u64, nodes: &[Node]) -> Draft {
     let is_behind = |node: &&Node| node.revision().is_none_or(|revision| revision < since);
     let behind: Vec<&str> = nodes.iter().filter(is_behind).map(|node| node.name.as_str()).collect();
-    let total = nodes.len();
+    let (total, groups) = (nodes.len(), &acl.spec.subjects.groups);
     let (is_ready, reason, message) = if let Some(problem) = &outcome.problem {
         let until_then = "its former rules stay in force, and no new user that it selects is admitted";
         (false, reason::INVALID, format!("{problem}; until this is corrected {until_then}"))
+    } else if let Some(problem) = &outcome.group_problem {
+        (false, reason::INVALID, problem.clone())
     } else if let Some(users) = &outcome.without_room {
         let message = format!("the access document has no room for these rules for {users}; what was in force stays");
         (false, reason::TOO_MANY_RULES, message)
@@ -112,7 +115,10 @@ fn ready(acl: &MqttAcl, outcome: &AclOutcome, since: u64, nodes: &[Node]) -> Dra
              allowed, or denied for every client id"
         );
         (false, reason::CLIENT_ID_PATTERN_MISSING, message)
-    } else if outcome.users == 0 && !acl.spec.subjects.anonymous {
+    } else if !groups.is_empty() && !sources.has_members(groups) {
+        let message = "spec.subjects.groups selects no client: the MqttCluster has no authentication.jwt.groupsClaim";
+        (true, reason::NO_SUBJECTS, message.to_owned())
+    } else if outcome.users == 0 && !acl.spec.subjects.anonymous && groups.is_empty() {
         (true, reason::NO_SUBJECTS, "spec.subjects selects no MqttUser of the cluster".to_owned())
     } else {
         (true, reason::SYNCED, format!("all {total} nodes enforce these rules"))
@@ -127,7 +133,7 @@ mod tests {
 
     use super::*;
     use crate::access::Affected;
-    use crate::test_support::acl;
+    use crate::test_support::{acl, cluster};
 
     fn node(revision: u64) -> Node {
         let access = Some(AccessStatus { revision, ..AccessStatus::default() });
@@ -163,11 +169,29 @@ mod tests {
                 "MqttUser press:",
             ),
         ] {
-            let built = super::status(&acl, &outcome, &since, &[node(revision)], Timestamp::UNIX_EPOCH);
+            let built = super::status(
+                &acl,
+                &UserSources::default(),
+                &outcome,
+                &since,
+                &[node(revision)],
+                Timestamp::UNIX_EPOCH,
+            );
             let ready = &built.conditions[0];
             assert_eq!((ready.status.as_str(), ready.reason.as_str()), (status, reason), "{}", ready.message);
             assert!(ready.message.contains(part), "{}", ready.message);
         }
+    }
+
+    #[test]
+    fn the_status_says_if_no_client_can_be_in_a_group() {
+        let acl = acl("common", "subjects: {groups: [ops]}, rules: []");
+        let reason = |sources: &str| {
+            let sources = cluster(&format!("{{authentication: {{{sources}}}}}")).spec.authentication;
+            ready(&acl, &sources, &AclOutcome::default(), 7, &[node(7)]).reason
+        };
+        assert_eq!(reason("jwt: {issuer: a, audience: b}"), "NoSubjects");
+        assert_eq!(reason("jwt: {issuer: a, audience: b, groupsClaim: roles}"), "Synced");
     }
 
     #[test]

@@ -212,7 +212,7 @@ const BAD_USERS: [(&str, &str); 26] = [
     ),
 ];
 
-const BAD_ACLS: [(&str, &str); 6] = [
+const BAD_ACLS: [(&str, &str); 8] = [
     ("subjects: {userSelector: {}}, rules: []", "should have at least 1 items"),
     ("rules: [{allow: [Publish], topics: [a]}]", "spec.subjects: Required value"),
     ("subjects: {userSelector: {}}, rules: [{allow: [Publish], topics: ['a/#/b']}]", "# must be the last level"),
@@ -222,6 +222,8 @@ const BAD_ACLS: [(&str, &str); 6] = [
         "subjects: {userSelector: {matchExpressions: [{key: a, operator: In}]}}, rules: [{allow: [Publish], topics: [a]}]",
         "operators In and NotIn need values",
     ),
+    ("subjects: {groups: [ops]}, rules: [{allow: [Publish], topics: ['{clientId}']}]", "groups cannot use {clientId}"),
+    ("subjects: {serviceAccounts: [collector]}, rules: [{allow: [Publish], topics: [a]}]", "as <namespace>/<name>"),
 ];
 
 fn api(client: &kube::Client, kind: &str) -> Api<DynamicObject> {
@@ -315,6 +317,9 @@ async fn defaults_are_shown(client: &kube::Client) {
         {deny: [Publish, Subscribe], topics: ['a/b']}]}";
     let user = api(client, "MqttUser").create(&strict(), &object("MqttUser", "good", good)).await.unwrap();
     assert_eq!(user.data["spec"]["authentication"]["password"]["generate"], json!(true));
+    let shared = "{clusterRef: {name: prod}, subjects: {groups: [ops], serviceAccounts: [apps/collector]}, \
+        rules: [{deny: [Publish], topics: ['{username}'], onDenial: Disconnect}]}";
+    api(client, "MqttAcl").create(&strict(), &object("MqttAcl", "good", shared)).await.unwrap();
     let own = "{clusterRef: {name: prod}, authentication: {password: {secretRef: {name: s}}}}";
     let user = api(client, "MqttUser").create(&strict(), &object("MqttUser", "own", own)).await.unwrap();
     assert_eq!(user.data["spec"]["authentication"]["password"], json!({"secretRef": {"name": "s", "key": "password"}}));

@@ -7,6 +7,7 @@
 mod certificate;
 mod changes;
 mod files;
+mod group;
 pub mod hash_method;
 pub mod password_hash;
 mod portion;
@@ -22,6 +23,7 @@ use sha2::{Digest as _, Sha256};
 pub use certificate::CertificateName;
 pub use changes::Changes;
 pub use files::{CHANGES_KEY, INDEX_KEY, Index, PART_BYTES, checksum};
+pub use group::{entry_of_group, group_of_entry};
 pub use portion::Portion;
 pub use shared::SharedUser;
 pub use verifier::{SCRAM_ITERATIONS, SCRAM_SALT_BYTES, ServiceAccount, Verifier};
@@ -54,7 +56,8 @@ pub struct Document {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct User {
-    /// MQTT user name, unique in the document; "" is the user of clients without a user name.
+    /// MQTT user name, unique in the document; "" is the user of clients without a user name. The entry of a group has a name
+    /// that no client can send ([`entry_of_group`]).
     pub name: String,
     /// Version of the Secret that the verifier was made from, then `@` and the UID of the `MqttUser`, then the `MqttAcl`s
     /// whose rules the user has ([`Portion`]). The operator keeps the verifier while the version is the same. Brokers read

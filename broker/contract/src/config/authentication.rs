@@ -52,6 +52,9 @@ pub struct Jwt {
     /// Claim with the client id; `None` if the client may choose it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_id_claim: Option<String>,
+    /// Claim with the groups of the client; `None` if tokens have no groups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups_claim: Option<String>,
 }
 
 /// A database with users and their rules. Its user name, its password and the authority of its certificate are files in

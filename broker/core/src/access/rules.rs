@@ -1,5 +1,8 @@
 //! The compiled rules of one user.
 
+use std::slice::from_ref;
+use std::sync::Arc;
+
 use covey_codec::QoS;
 
 use super::Identity;
@@ -88,6 +91,8 @@ impl Decision {
 pub struct Rules {
     /// In the order of the document: positions are rule numbers.
     rules: Vec<Rule>,
+    /// In place of `rules`: those that were joined. None of them has parts itself.
+    parts: Vec<Arc<Self>>,
 }
 
 /// A compiled rule. Its fields are those of [`RuleParts`].
@@ -110,17 +115,27 @@ impl Rules {
     /// Returns [`Error`] for the first rule with a topic filter that cannot be compiled.
     pub fn compile<'a>(parts: impl IntoIterator<Item = RuleParts<'a>>) -> Result<Self, Error> {
         let rules = parts.into_iter().enumerate().map(|(number, parts)| Rule::compile(number, parts));
-        Ok(Self { rules: rules.collect::<Result<_, _>>()? })
+        Ok(Self { rules: rules.collect::<Result<_, _>>()?, parts: vec![] })
+    }
+
+    /// Returns the rules of all parts, one after the other, without copying them.
+    pub fn joined<'a>(parts: impl IntoIterator<Item = &'a Arc<Self>>) -> Self {
+        let parts = parts.into_iter().flat_map(|part| if part.parts.is_empty() { from_ref(part) } else { &part.parts });
+        Self { rules: vec![], parts: parts.cloned().collect() }
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Rule> {
+        self.rules.iter().chain(self.parts.iter().flat_map(|part| &part.rules))
     }
 
     /// Returns the number of rules.
     pub fn len(&self) -> usize {
-        self.rules.len()
+        self.all().count()
     }
 
     /// Returns whether there are no rules.
     pub fn is_empty(&self) -> bool {
-        self.rules.is_empty()
+        self.all().next().is_none()
     }
 
     /// Returns whether the message may be published.
@@ -154,7 +169,7 @@ impl Rules {
     /// message [`decide_subscribe`](Self::decide_subscribe) tells by its topic whether it may be delivered.
     pub fn may_subscribe_in_part(&self, identity: Identity<'_>, asked: &Filter, qos: QoS) -> bool {
         let mut is_allowed = false;
-        for rule in self.rules.iter().filter(|rule| rule.subscribe) {
+        for rule in self.all().filter(|rule| rule.subscribe) {
             match rule.effect {
                 Effect::Deny if rule.any_topic(identity, |filter| filter.contains(asked)) => return false,
                 Effect::Allow if rule.any_topic(identity, |filter| filter.intersects(asked)) => {
@@ -171,13 +186,13 @@ impl Rules {
 
     /// Returns what the deciding rule asks for the connection; `None` if it does not say, or no rule applied.
     pub fn on_denial(&self, decision: Decision) -> Option<OnDenial> {
-        self.rules.get(decision.rule()?)?.on_denial
+        self.all().nth(decision.rule()?)?.on_denial
     }
 
     /// Of several deny rules the strictest decides, so that their order has no effect on the connection.
     fn decide(&self, applies: impl Fn(&Rule) -> bool) -> Decision {
         let (mut decision, mut strictest) = (Decision::NoMatch, 0);
-        for (number, rule) in self.rules.iter().enumerate() {
+        for (number, rule) in self.all().enumerate() {
             match rule.effect {
                 Effect::Deny if rule.strictness() > strictest && applies(rule) => {
                     (decision, strictest) = (Decision::Denied(number), rule.strictness());

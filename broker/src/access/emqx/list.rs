@@ -26,19 +26,32 @@ const FIELDS: [&str; 5] = ["permission", "action", "topic", "qos", "retain"];
 /// # Errors
 /// Returns a sentence if the value is no list of rules.
 pub(in crate::access) fn rules(list: Option<&Value>, username: &str, client_id: &str) -> Result<Rules, String> {
+    let found = read(list, username, client_id)?;
+    let mut note = |rule: usize, text: &str| debug!(username, rule, text, "a rule differs from that of the list");
+    let rules = unordered::unordered(username, &found.iter().collect::<Vec<_>>(), &mut note);
+    compile_rules(&User { name: username.to_owned(), ..User::anonymous(rules) })
+}
+
+/// Returns all rules of the list that deny, also those that follow a rule that allows the same.
+///
+/// # Errors
+/// Returns a sentence if the value is no list of rules.
+pub(in crate::access) fn denies(list: Option<&Value>, username: &str, client_id: &str) -> Result<Rules, String> {
+    let found = read(list, username, client_id)?;
+    let rules = unordered::denies(username, &found.iter().collect::<Vec<_>>());
+    compile_rules(&User { name: username.to_owned(), ..User::anonymous(rules) })
+}
+
+fn read(list: Option<&Value>, username: &str, client_id: &str) -> Result<Vec<unordered::Rule>, String> {
     let list: &[Value] = match list {
         None | Some(Value::Null) => &[],
         Some(Value::Array(list)) if list.len() <= MOST => list,
         Some(_) => return Err(format!("acl is no list of at most {MOST} rules")),
     };
-    let mut found = Vec::with_capacity(list.len());
-    for (number, value) in (1..).zip(list) {
-        let rule = rule(number, value, username, client_id);
-        found.push(rule.map_err(|problem| format!("rule {number} of acl {problem}"))?);
-    }
-    let mut note = |rule: usize, text: &str| debug!(username, rule, text, "a rule differs from that of the list");
-    let rules = unordered::unordered(username, &found.iter().collect::<Vec<_>>(), &mut note);
-    compile_rules(&User { name: username.to_owned(), ..User::anonymous(rules) })
+    let rules = (1..).zip(list).map(|(number, value)| {
+        rule(number, value, username, client_id).map_err(|problem| format!("rule {number} of acl {problem}"))
+    });
+    rules.collect()
 }
 
 fn rule(number: usize, value: &Value, username: &str, client_id: &str) -> Result<unordered::Rule, &'static str> {

@@ -88,6 +88,13 @@ pub fn unordered(username: &str, rules: &[&Rule], notes: &mut Notes<'_>) -> Vec<
     written
 }
 
+/// Returns all rules that deny. [`unordered`] leaves out those that only deny what is not allowed.
+pub(super) fn denies(username: &str, rules: &[&Rule]) -> Vec<access::Rule> {
+    let denying = rules.iter().filter(|rule| rule.is_deny);
+    let entries: Vec<Entry> = denying.flat_map(|rule| entries(username, rule, &mut |_, _| {})).collect();
+    grouped(&entries.iter().collect::<Vec<_>>())
+}
+
 /// Returns rules that have the topics of all entries. Those that deny come first.
 fn grouped(entries: &[&Entry]) -> Vec<access::Rule> {
     let mut topics: BTreeMap<_, BTreeSet<Action>> = BTreeMap::new();

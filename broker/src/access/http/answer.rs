@@ -46,6 +46,6 @@ impl Answer {
         } else {
             list::rules(self.acl.as_ref(), client.username, client.client_id)?
         };
-        Ok(Grant::until(rules, ends))
+        Ok(Grant::until(rules, ends, None))
     }
 }

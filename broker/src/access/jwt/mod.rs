@@ -3,7 +3,7 @@
 //! ```text
 //!  CONNECT -> is the password a token? -- no --> the next source
 //!                        | yes
-//!                        '-> signature, issuer, audience, times -> user name, client id -> rules in the claim `acl`
+//!                        '-> signature, issuer, audience, times -> user name, client id -> rules in the claim `acl`, groups
 //! ```
 //! Invariant: a token admits nobody after its end, and its client is disconnected then.
 
@@ -29,6 +29,7 @@ use self::mounted::Mounted;
 use self::published::Published;
 use super::emqx::list;
 use super::endpoint::Endpoint;
+use super::membership::{self, Membership};
 use super::observer::Observer;
 use super::user_source::{Client, Grant, Refused, SourceContext, UserSource};
 use super::users::Principal;
@@ -88,7 +89,9 @@ impl Jwt {
             return Err("it is for another client id".to_owned());
         }
         let ends = Grant::end(claims.get("exp").and_then(Value::as_f64).unwrap_or_default())?;
-        let grant = Grant::until(list::rules(claims.get("acl"), username, client.client_id)?, ends);
+        let groups = membership::groups(self.settings.groups_claim.as_ref().and_then(|claim| claims.get(claim)))?;
+        let membership = Membership::new(groups, claims.get("acl"), &Client { username, ..*client })?;
+        let grant = Grant::until(list::rules(claims.get("acl"), username, client.client_id)?, ends, membership);
         Principal::granted(username, &grant, &self.observer).ok_or_else(|| "it has no rules".to_owned())
     }
 }

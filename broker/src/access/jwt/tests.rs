@@ -5,8 +5,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use covey_codec::QoS;
+use covey_contract::access::{Changes, Effect, Portion, Rule, User, entry_of_group};
 use covey_contract::config::Authentication;
 use covey_contract::names::JWT_SECRET;
+use covey_contract::proto::AccessChanges;
 use covey_mqtt::connection::{AuthRequest, AuthStep};
 use jsonwebtoken::{EncodingKey, encode, get_current_timestamp};
 use serde_json::json;
@@ -14,7 +16,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::access::tests::injection::hostile_names;
-use crate::access::tests::{Counts, Disk, PEER, may_publish};
+use crate::access::tests::{Counts, Disk, PEER, allow, apply, document, may_publish};
 use crate::access::{Access, Failure};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -27,6 +29,7 @@ fn settings(disk: &Disk, client_id_claim: Option<&str>) -> Settings {
         audience: "mqtt".into(),
         username_claim: "sub".into(),
         client_id_claim: client_id_claim.map(str::to_owned),
+        groups_claim: Some("roles".into()),
     }
 }
 
@@ -92,6 +95,9 @@ async fn a_token_that_is_wrong_in_one_thing_is_refused() {
         ("sub", json!("")),
         ("sub", json!("worker")),
         ("acl", json!("all")),
+        ("roles", json!(["ops", 7])),
+        ("roles", json!({"ops": true})),
+        ("roles", json!(vec!["ops"; 257])),
     ] {
         let refused = login(&access, None, &token(&json!({name: value}))).await;
         assert_eq!(refused.unwrap_err(), Failure::BadCredentials, "{name}: {value}");
@@ -181,4 +187,66 @@ async fn no_name_in_a_claim_and_no_client_id_widens_a_rule() {
             }
         }
     }
+}
+
+/// Returns the entry of a group with the rules of an `MqttAcl` of the same name: it allows one topic and denies another.
+fn group(name: &str, allowed: &str, denied: &str) -> User {
+    let rules = [allow(allowed), Rule { effect: Effect::Deny, ..allow(denied) }];
+    let portion = Portion { acl: name, numbers: "1,2", rules: &rules };
+    User { name: entry_of_group(name), ..User::anonymous(vec![]) }.with_portions(&[portion])
+}
+
+#[tokio::test]
+async fn a_token_has_the_rules_of_its_groups_and_each_deny_holds() {
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
+    apply(&access, &document(2, vec![group("dev", "dev/#", "line/+/x"), group("ops", "ops/{username}/#", "dev/x")]))
+        .await;
+    let allowed = async |changes: Value| {
+        let user = login(&access, None, &token(&changes)).await.unwrap();
+        let topics = ["line/line-7/x", "dev/a", "dev/x", "ops/line-7", "ops/line-8"];
+        let allowed = topics.into_iter().filter(|topic| {
+            let may_subscribe = user.may_subscribe("c1", topic, QoS::AtMostOnce).is_allowed();
+            let may_receive = user.may_receive("c1", &MqttStr::new(topic).unwrap());
+            assert_eq!([may_subscribe, may_receive], [may_publish(&user, topic); 2], "{topic}");
+            may_subscribe
+        });
+        allowed.collect::<Vec<_>>()
+    };
+    assert_eq!(allowed(json!({"groups": ["dev"], "roles": ["DEV", "dev ", "", "*"]})).await, ["line/line-7/x"]);
+    assert_eq!(allowed(json!({"roles": "dev"})).await, ["dev/a", "dev/x"]);
+    assert_eq!(allowed(json!({"roles": ["ops", "other", "dev"]})).await, ["dev/a", "ops/line-7"]);
+    let rule = |permission, topic| json!({"permission": permission, "action": "all", "topic": topic});
+    assert_eq!(allowed(json!({"roles": "dev", "acl": [rule("deny", "dev/a")]})).await, ["dev/x"]);
+    assert_eq!(allowed(json!({"roles": "dev", "acl": [rule("allow", "dev/a"), rule("deny", "#")]})).await, ["dev/a"]);
+
+    let user = login(&access, None, &token(&json!({"roles": ["dev", "ops"]}))).await.unwrap();
+    let denying = user.may_publish("c1", "dev/x", QoS::AtMostOnce, false).rule().unwrap();
+    assert_eq!((user.shared_rule(0), user.shared_rule(denying)), (None, Some(("ops", 2))));
+    assert!(login(&access, None, &token(&json!({"sub": entry_of_group("dev")}))).await.is_err());
+}
+
+#[tokio::test]
+async fn a_connected_client_follows_the_rules_of_its_groups() {
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
+    let first = login(&access, None, &token(&json!({"roles": ["ops"]}))).await.unwrap();
+    let before = document(2, vec![group("ops", "a", "b")]);
+    assert_eq!(apply(&access, &before).await.users, 0);
+    let second = access.refresh(&first, "c1").unwrap();
+    assert!(!may_publish(&first, "a") && may_publish(&second, "a") && second.ends() == first.ends());
+
+    let after = document(3, vec![group("dev", "b", "a"), group("ops", "a", "b")]);
+    let changes = Changes::between(&before.users, &after.users).to_json().into();
+    let changes =
+        AccessChanges { base_revision: 2, base_hash: before.hash(), revision: 3, hash: after.hash(), changes };
+    assert_eq!(access.apply_changes(changes).await.revision, 3);
+    assert!(Arc::ptr_eq(&second, &access.refresh(&second, "c1").unwrap()), "the rules of others have changed");
+
+    apply(&access, &document(4, vec![group("ops", "b", "line/#")])).await;
+    let third = access.refresh(&second, "c1").unwrap();
+    assert!(may_publish(&third, "b") && !may_publish(&third, "a") && !may_publish(&third, "line/line-7"));
+    apply(&access, &document(5, vec![])).await;
+    let fourth = access.refresh(&third, "c1").unwrap();
+    assert!(!may_publish(&fourth, "b") && may_publish(&fourth, "line/line-7"));
 }

@@ -153,6 +153,33 @@ spec:
                       Adds the rules to those of clients without a user name, if the cluster admits
                       them (acl.anonymous). Default false.
                     type: boolean
+                  groups:
+                    description: >-
+                      Adds the rules to those of clients whose token names one of these groups, in
+                      the claim that authentication.jwt.groupsClaim of the cluster names. At most 32.
+                      Names are compared as a whole, and case matters. Connected clients follow a change
+                      of the rules.
+                    items:
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: set
+                  serviceAccounts:
+                    description: >-
+                      Selects the MqttUsers that log in with one of these ServiceAccounts, each
+                      written as <namespace>/<name>. At most 32. A ServiceAccount without an MqttUser cannot
+                      connect.
+                    items:
+                      maxLength: 317
+                      type: string
+                      x-kubernetes-validations:
+                      - message: write a ServiceAccount as <namespace>/<name>, such as apps/collector
+                        rule: self.matches('^[a-z0-9-]+/[a-z0-9.-]+$')
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: set
                   userSelector:
                     description: "Selects MqttUsers of the cluster by their labels; a user of another namespace counts as having the label `covey.io/namespace: <its namespace>`. Absent: none. Empty ({}): all."
                     properties:
@@ -203,6 +230,8 @@ spec:
             x-kubernetes-validations:
             - message: "rules for anonymous clients cannot use {clientId} or {username}: an anonymous client could choose its own topics"
               rule: "!self.subjects.anonymous || !self.rules.exists(r, r.topics.exists(t, t.contains('{clientId}') || t.contains('{username}')))"
+            - message: "rules for groups cannot use {clientId}: a client could choose its own topics; use {username}"
+              rule: "!has(self.subjects.groups) || size(self.subjects.groups) == 0 || !self.rules.exists(r, r.topics.exists(t, t.contains('{clientId}')))"
             - message: "clusterRef cannot change: create another MqttAcl"
               rule: self.clusterRef.name == oldSelf.clusterRef.name
           status:

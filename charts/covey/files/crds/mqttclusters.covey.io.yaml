@@ -267,7 +267,7 @@ spec:
                     description: >-
                       JSON Web Tokens of one issuer, which clients send as their passwords. A client
                       may do what the claim acl of its token allows, a list of rules as in EMQX 5, and
-                      is disconnected when the token ends.
+                      what MqttAcls allow its groups. It is disconnected when the token ends.
                     properties:
                       audience:
                         description: >-
@@ -278,6 +278,11 @@ spec:
                         type: string
                       clientIdClaim:
                         description: "Claim with the only client id that the client may use. Absent: it may choose one."
+                        maxLength: 128
+                        minLength: 1
+                        type: string
+                      groupsClaim:
+                        description: "Claim with the groups of the client: a name, or a list of at most 256 names. The client gets the rules of every MqttAcl that has one of them in subjects.groups. Absent: tokens have no groups."
                         maxLength: 128
                         minLength: 1
                         type: string

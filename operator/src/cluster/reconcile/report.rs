@@ -198,7 +198,8 @@ impl Pass<'_> {
         let still = |status: &MqttAclStatus| MqttAclStatus { users: None, ..status.clone() };
         for acl in &mut self.inputs.acls.objects {
             let Some(outcome) = access.projection.acls.get(&acl.name_any()) else { continue };
-            let wanted = acls::status(acl, outcome, &memory.acls_since, nodes, now);
+            let wanted =
+                acls::status(acl, &self.inputs.cluster.spec.authentication, outcome, &memory.acls_since, nodes, now);
             let before = acl.status.as_ref();
             let is_urgent = before.map(still) != Some(still(&wanted));
             if before == Some(&wanted) || !is_urgent && !are_users_due(memory) {

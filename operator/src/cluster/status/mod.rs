@@ -203,7 +203,7 @@ fn access(projection: &Projection, nodes: &[Node]) -> AccessStatus {
     let number = |value: usize| i64::try_from(value).unwrap_or(i64::MAX);
     AccessStatus {
         revision: display_revision(document.revision, hash),
-        users: number(document.users.len()),
+        users: number(document.without_groups().count()),
         rules: number(projection.rules()),
         nodes_in_sync: number(nodes.iter().filter(|node| node.enforces(document.revision, hash)).count()),
     }

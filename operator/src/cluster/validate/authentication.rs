@@ -67,6 +67,8 @@ pub(super) fn jwt(spec: &MqttClusterSpec, problems: &mut Problems) -> Option<Val
     problems.expect(!jwt.audience.is_empty(), "authentication.jwt.audience must be in the claim aud of the tokens");
     let has_claims = !jwt.username_claim.is_empty() && jwt.client_id_claim.as_deref() != Some("");
     problems.expect(has_claims, "authentication.jwt.usernameClaim and clientIdClaim must be names of claims");
+    problems
+        .expect(jwt.groups_claim.as_deref() != Some(""), "authentication.jwt.groupsClaim must be the name of a claim");
     let settings = config::Jwt {
         keys: names::PATH_JWT.into(),
         jwks_url: jwt.jwks_url.clone(),
@@ -74,6 +76,7 @@ pub(super) fn jwt(spec: &MqttClusterSpec, problems: &mut Problems) -> Option<Val
         audience: jwt.audience.clone(),
         username_claim: jwt.username_claim.clone(),
         client_id_claim: jwt.client_id_claim.clone(),
+        groups_claim: jwt.groups_claim.clone(),
     };
     Some(ValidatedJwt { settings, secret: jwt.secret_name.clone() })
 }

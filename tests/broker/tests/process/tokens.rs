@@ -139,3 +139,32 @@ async fn keys_come_from_the_issuer_and_outlast_it() -> Result<()> {
     assert!(local.metrics(0).await?.contains(r#"mqtt_broker_auth_source_queries_total{result="cached"} 1"#));
     local.stop().await
 }
+
+#[tokio::test]
+async fn a_change_of_the_rules_of_a_group_reaches_a_connected_client() -> Result<()> {
+    let (folder, key) = (folder().await?, KeyPair::generate()?);
+    let file = folder.path().join("cluster.yaml");
+    let write = |more: &str| {
+        let cluster = manifest(&key).replace("audience: mqtt", "audience: mqtt, groupsClaim: aud");
+        let head = "apiVersion: covey.io/v1alpha1\nkind: MqttAcl\nmetadata: {name: news}";
+        let rules = format!("[{{allow: [Publish, Subscribe], topics: ['news/#']}}{more}]");
+        let spec = format!("{{clusterRef: {{name: prod}}, subjects: {{groups: [mqtt]}}, rules: {rules}}}");
+        std::fs::write(&file, format!("{cluster}---\n{head}\nspec: {spec}\n"))
+    };
+    write("")?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    let (mut client, _) = Client::admitted(&local.address(0), &signed(&claims("line-7", "mqtt", 600), &key)?).await?;
+    assert_eq!(client.subscribe("news/a").await?, ReasonCode::GrantedQos1);
+
+    write(
+        ", {deny: [Subscribe], topics: [news/a]}, {deny: [Publish], topics: [news/b], onDenial: Ignore}, \
+           {deny: [Publish], topics: [news/c], onDenial: Disconnect}",
+    )?;
+    let line = "\nmqtt_broker_acl_subscriptions_revoked_total 1\n";
+    let is_revoked = async || local.metrics(0).await.ok()?.contains(line).then_some(());
+    wait::until("the subscription is removed", Duration::from_secs(30), is_revoked).await?;
+    client.tell("news/b", "dropped").await?;
+    assert_ne!(client.publish("line/line-7/x", "x").await?, ReasonCode::NotAuthorized);
+    assert!(client.publish("news/c", "x").await.is_err(), "there is a DISCONNECT in place of a PUBACK");
+    local.stop().await
+}
