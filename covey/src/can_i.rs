@@ -40,7 +40,7 @@ pub(crate) struct Arguments {
     /// IP address of the client, for rows of a database that name addresses.
     #[arg(long)]
     address: Option<IpAddr>,
-    /// Group of a client with a token; may be repeated. The answer is that for a client without rules of its own.
+    /// Group of a client with a token or of the HTTP service; may be repeated. The answer is that for a client without rules of its own.
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
     #[command(flatten)]
@@ -73,7 +73,7 @@ impl Arguments {
         let groups: Vec<&str> = self.groups.iter().map(String::as_str).collect();
         if !cluster.spec.authentication.has_members(&self.groups) {
             return Ok(access::refusal(&format!(
-                "cluster {} has no authentication.jwt.groupsClaim",
+                "cluster {} has no authentication.jwt.groupsClaim, and no such group in authentication.http.groups",
                 cluster.name_any()
             )));
         }

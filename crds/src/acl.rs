@@ -67,7 +67,7 @@ pub struct Subjects {
     pub user_selector: Option<LabelSelector>,
     /// Adds the rules to those of clients without a user name, if the cluster admits them (acl.anonymous). Default false.
     pub anonymous: bool,
-    /// Adds the rules to those of clients whose token names one of these groups, in the claim that authentication.jwt.groupsClaim of the cluster names. At most 32. Names are compared as a whole, and case matters. Connected clients follow a change of the rules.
+    /// Adds the rules to those of clients whose token names one of these groups, in the claim that authentication.jwt.groupsClaim of the cluster names, or whom its HTTP service admits with one of them in authentication.http.groups. At most 32. Names are compared as a whole, and case matters. Connected clients follow a change of the rules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "groups")]
     pub groups: Vec<String>,

@@ -18,7 +18,7 @@ pub struct UserSources {
     /// JSON Web Tokens of one issuer, which clients send as their passwords. A client may do what the claim acl of its token allows, a list of rules as in EMQX 5, and what MqttAcls allow its groups. It is disconnected when the token ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwt: Option<Jwt>,
-    /// An HTTP service that admits or refuses clients, and answers as it does to EMQX 5. It is asked when a client connects. While it does not answer, new clients with users of it are refused with 0x88.
+    /// An HTTP service that admits or refuses clients, and answers as it does to EMQX 5 or EMQX 4. It is asked when a client connects. While it does not answer, new clients with users of it are refused with 0x88.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<Http>,
 }
@@ -26,15 +26,29 @@ pub struct UserSources {
 impl UserSources {
     /// Returns whether a client can be in one of these groups.
     pub fn has_members(&self, groups: &[String]) -> bool {
-        !groups.is_empty() && self.jwt.as_ref().is_some_and(|jwt| jwt.groups_claim.is_some())
+        let has_claim = self.jwt.as_ref().is_some_and(|jwt| jwt.groups_claim.is_some());
+        groups.iter().any(|group| has_claim || self.http.as_ref().is_some_and(|http| http.groups.contains(group)))
     }
 }
 
 /// An HTTP service that admits clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-validations" = json!([
+    {"rule": "self.dialect != 'Emqx4' || has(self.groups) && size(self.groups) > 0",
+     "message": "authentication.http.dialect Emqx4 needs groups: its answers have no rules"},
+    {"rule": "self.dialect != 'Emqx4' || !self.superusers",
+     "message": "authentication.http.superusers needs the dialect Emqx5"},
+])))]
 pub struct Http {
-    /// URL to which brokers send a POST request with username, password, clientid and peerhost as JSON. Passwords are readable on the way to a URL with http.
+    /// Emqx5 (the default): the request is JSON, and the answer is JSON with the result and the rules. Emqx4: the request is a form, as emqx_auth_http sends it; status 200 admits the client unless the body is ignore, and 4xx refuses it. Every other answer refuses the client with 0x88.
+    #[serde(default)]
+    pub dialect: HttpDialect,
+    /// Groups of every client that the service admits, at most 32. It gets the rules of each MqttAcl that has one of them in subjects.groups. Needed with the dialect Emqx4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "crate::acl::groups")]
+    pub groups: Vec<String>,
+    /// URL to which brokers send a POST request with username, password, clientid and peerhost. Passwords are readable on the way to a URL with http.
     #[schemars(length(min = 1, max = 2048), extend("x-kubernetes-validations" = json!([
         {"rule": "self.matches('^https?://[^/?#]+')", "message": "authentication.http.url must be a URL as in https://users.example/mqtt"}
     ])))]
@@ -48,6 +62,14 @@ pub struct Http {
     /// Whether clients with a true is_superuser in the answer may do everything. Default false: they have the rules in it.
     #[serde(default)]
     pub superusers: bool,
+}
+
+/// Version of EMQX for which an HTTP service was written.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum HttpDialect {
+    #[default]
+    Emqx5,
+    Emqx4,
 }
 
 /// Tokens of one issuer.

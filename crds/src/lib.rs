@@ -27,7 +27,7 @@ mod user;
 mod value;
 
 pub use acl::{MqttAcl, MqttAclSpec, MqttAclStatus, Subjects};
-pub use authentication::{Http, Jwt, Sql, SqlDriver, UserSources};
+pub use authentication::{Http, HttpDialect, Jwt, Sql, SqlDriver, UserSources};
 pub use ban::Ban;
 pub use cluster::{
     AccessMode, Acl, Alerts, DeletionPolicy, Fence, Mqtt, MqttCluster, MqttClusterSpec, OnPartialDeny, QueueFullPolicy,

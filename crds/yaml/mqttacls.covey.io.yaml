@@ -156,9 +156,10 @@ spec:
                   groups:
                     description: >-
                       Adds the rules to those of clients whose token names one of these groups, in
-                      the claim that authentication.jwt.groupsClaim of the cluster names. At most 32.
-                      Names are compared as a whole, and case matters. Connected clients follow a change
-                      of the rules.
+                      the claim that authentication.jwt.groupsClaim of the cluster names, or whom its
+                      HTTP service admits with one of them in authentication.http.groups. At most 32.
+                      Names are compared as a whole, and case matters. Connected clients follow a change of
+                      the rules.
                     items:
                       maxLength: 256
                       minLength: 1

@@ -24,6 +24,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use tokio::time::timeout;
 
+pub(super) const JSON: &str = "application/json";
 /// Requests at a time, and connections that are kept.
 pub(super) const AT_A_TIME: usize = 32;
 /// Time in which the service has to answer, including a new connection.
@@ -46,12 +47,16 @@ pub(super) enum Error {
     Body(#[source] axum::Error),
     #[error("the answer is not that of a service for EMQX 5: {0}")]
     Json(#[from] serde_json::Error),
+    #[error("the answer has status 200, but {0}")]
+    Doubtful(&'static str),
+    #[error("the service admits a client without name and password; is the URL that of a service for EMQX 4?")]
+    AdmitsAll,
 }
 
 impl Error {
     /// Returns whether requests for other clients would fail as well.
     pub(super) fn is_outage(&self) -> bool {
-        matches!(self, Self::Timeout | Self::Connection(_) | Self::Settings(_))
+        matches!(self, Self::Timeout | Self::Connection(_) | Self::Settings(_) | Self::AdmitsAll)
     }
 
     /// Returns whether the service says that it cannot answer. It may be so for one client only.
@@ -118,17 +123,32 @@ impl Endpoint {
         }
     }
 
-    /// Returns the body of the answer to a request.
+    /// Returns whether the headers in the Secret say that requests are JSON.
+    pub(super) fn wants_json(&self) -> bool {
+        let is_json = |value: &HeaderValue| value.as_bytes().to_ascii_lowercase().starts_with(JSON.as_bytes());
+        self.loaded.load().way.as_ref().is_ok_and(|way| way.headers.get(CONTENT_TYPE).is_some_and(is_json))
+    }
+
+    /// Returns the body of the answer to a request. The headers in the Secret can replace `content_type`.
     ///
     /// # Errors
     /// Returns [`Error`] if it does not answer in time, or with something else.
-    pub(super) async fn request(&self, method: Method, body: Vec<u8>) -> Result<Bytes, Error> {
+    pub(super) async fn request(
+        &self,
+        method: Method,
+        content_type: &'static str,
+        body: Vec<u8>,
+    ) -> Result<Bytes, Error> {
         let loaded = self.loaded.load_full();
         let way = loaded.way.as_ref().map_err(|problem| Error::Settings(problem.clone()))?;
         let mut request = Request::new(Body::from(body));
         *request.method_mut() = method;
         request.uri_mut().clone_from(&way.uri);
         request.headers_mut().clone_from(&way.headers);
+        request.headers_mut().entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(content_type));
+        // A service that answers with plain text could refuse a request that accepts only JSON.
+        let accept = if content_type == JSON { JSON } else { "*/*" };
+        request.headers_mut().entry(ACCEPT).or_insert(HeaderValue::from_static(accept));
         timeout(ANSWER, way.answer(request)).await.unwrap_or(Err(Error::Timeout))
     }
 }
@@ -173,8 +193,7 @@ fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
 
 /// Returns the headers of a request. `text` has one in each line, as in `Authorization: Bearer abc`.
 fn headers(text: &str) -> Result<HeaderMap, String> {
-    let json = HeaderValue::from_static("application/json");
-    let mut headers = HeaderMap::from_iter([(CONTENT_TYPE, json.clone()), (ACCEPT, json)]);
+    let mut headers = HeaderMap::new();
     for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
         let header = line.split_once(':').and_then(|(name, value)| {
             Some((HeaderName::try_from(name.trim()).ok()?, HeaderValue::try_from(value.trim()).ok()?))
@@ -205,7 +224,7 @@ mod tests {
     #[test]
     fn headers_are_read_from_lines_and_a_bad_one_is_named_by_its_number() {
         let read = headers("Authorization: Bearer a:b\n\nx-site:  7 \r\n").unwrap();
-        assert!(read["authorization"] == "Bearer a:b" && read["x-site"] == "7" && read.len() == 4, "{read:?}");
+        assert!(read["authorization"] == "Bearer a:b" && read["x-site"] == "7" && read.len() == 2, "{read:?}");
         for bad in ["\nsecret", "a b: c"] {
             let problem = headers(bad).unwrap_err();
             assert!(problem.starts_with("line ") && !problem.contains("secret"), "{problem}");

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::emqx::list;
 use super::user_source::Client;
 
-/// Most groups of a client. Their names are bounded by the size of its token.
+/// Most groups of a client. Their names are bounded by the size of its token, or shared by all clients.
 const MOST: usize = 256;
 
 /// The groups of a client.

@@ -116,7 +116,8 @@ fn ready(acl: &MqttAcl, sources: &UserSources, outcome: &AclOutcome, since: u64,
         );
         (false, reason::CLIENT_ID_PATTERN_MISSING, message)
     } else if !groups.is_empty() && !sources.has_members(groups) {
-        let message = "spec.subjects.groups selects no client: the MqttCluster has no authentication.jwt.groupsClaim";
+        let message = "spec.subjects.groups selects no client: the MqttCluster has no authentication.jwt.groupsClaim, \
+                       and none of them in authentication.http.groups";
         (true, reason::NO_SUBJECTS, message.to_owned())
     } else if outcome.users == 0 && !acl.spec.subjects.anonymous && groups.is_empty() {
         (true, reason::NO_SUBJECTS, "spec.subjects selects no MqttUser of the cluster".to_owned())
@@ -192,6 +193,8 @@ mod tests {
         };
         assert_eq!(reason("jwt: {issuer: a, audience: b}"), "NoSubjects");
         assert_eq!(reason("jwt: {issuer: a, audience: b, groupsClaim: roles}"), "Synced");
+        assert_eq!(reason("http: {url: a, groups: [dev]}"), "NoSubjects");
+        assert_eq!(reason("http: {url: a, groups: [dev, ops]}"), "Synced");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::started;
 
-const BAD_CLUSTERS: [(&str, &str); 112] = [
+const BAD_CLUSTERS: [(&str, &str); 114] = [
     ("{proxy: {replicas: 0}}", "greater than or equal to 1"),
     ("{proxy: {terminateTls: [mqtt]}}", "must name listeners with tls"),
     (
@@ -175,6 +175,11 @@ const BAD_CLUSTERS: [(&str, &str); 112] = [
     ("{podTemplate: {containers: []}}", "unknown field \"spec.podTemplate.containers\""),
     ("{logging: {level: Loud}}", "supported values: \"Error\""),
     ("{surprise: 1}", "unknown field \"spec.surprise\""),
+    ("{authentication: {http: {url: 'https://a', dialect: Emqx4}}}", "Emqx4 needs groups"),
+    (
+        "{authentication: {http: {url: 'https://a', dialect: Emqx4, groups: [a], superusers: true}}}",
+        "needs the dialect Emqx5",
+    ),
 ];
 
 const BAD_USERS: [(&str, &str); 26] = [

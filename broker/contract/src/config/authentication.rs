@@ -23,7 +23,7 @@ pub struct Authentication {
     pub http: Option<Http>,
 }
 
-/// An HTTP service that admits clients, and answers as it does to EMQX 5.
+/// An HTTP service that admits clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Http {
@@ -32,6 +32,29 @@ pub struct Http {
     pub credentials: PathBuf,
     /// Whether users with a true `is_superuser` may do everything.
     pub superusers: bool,
+    /// Left out if it is the default, because a broker of an earlier version does not know the field.
+    #[serde(default, skip_serializing_if = "Dialect::is_default")]
+    pub dialect: Dialect,
+    /// Groups of every client that the service admits. Left out without, as above.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<String>,
+}
+
+/// Version of EMQX for which an HTTP service was written.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Dialect {
+    /// JSON in request and answer.
+    #[default]
+    Emqx5,
+    /// A form as the request, and the status as the answer.
+    Emqx4,
+}
+
+impl Dialect {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// JSON Web Tokens of one issuer, which clients present as their passwords.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use authentication::{Authentication, Driver, Http, Jwt, Sql};
+pub use authentication::{Authentication, Dialect, Driver, Http, Jwt, Sql};
 pub use listener::{ClientAuth, Credentials, Listener, Protocol, WebSocket};
 pub use rates::{Flapping, Rates};
 pub use sql_query::{BadQuery, Parameter, SqlQuery};

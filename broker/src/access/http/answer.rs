@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::access::emqx::{self, list};
+use crate::access::membership::Membership;
 use crate::access::user_source::{Client, Grant};
 use crate::access::users::compile_rules;
 
@@ -34,18 +35,29 @@ pub(super) enum Verdict {
     Ignore,
 }
 
+impl From<Verdict> for Answer {
+    fn from(result: Verdict) -> Self {
+        Self { result, is_superuser: false, expire_at: None, acl: None }
+    }
+}
+
 impl Answer {
-    /// Returns what the client may do. `superusers` is whether a superuser may do everything.
+    /// Returns what the client may do. `superusers` is whether a superuser may do everything that its groups do not deny.
     ///
     /// # Errors
     /// Returns a sentence if the login has expired, or the rules cannot be used.
-    pub(super) fn grant(&self, client: &Client<'_>, superusers: bool) -> Result<Arc<Grant>, String> {
+    pub(super) fn grant(
+        &self,
+        client: &Client<'_>,
+        superusers: bool,
+        groups: Arc<[Box<str>]>,
+    ) -> Result<Arc<Grant>, String> {
         let ends = self.expire_at.map(Grant::end).transpose()?.flatten();
-        let rules = if self.is_superuser && superusers {
-            compile_rules(&emqx::superuser(client.username))?
+        let (rules, acl) = if self.is_superuser && superusers {
+            (compile_rules(&emqx::superuser(client.username))?, None)
         } else {
-            list::rules(self.acl.as_ref(), client.username, client.client_id)?
+            (list::rules(self.acl.as_ref(), client.username, client.client_id)?, self.acl.as_ref())
         };
-        Ok(Grant::until(rules, ends, None))
+        Ok(Grant::until(rules, ends, Membership::new(groups, acl, client)?))
     }
 }

@@ -1,4 +1,4 @@
-//! Users whom an HTTP service admits. It answers as it does to EMQX 5.
+//! Users whom an HTTP service admits. It answers as it does to EMQX 5, or to EMQX 4 ([`emqx4`]).
 //!
 //! ```text
 //!  CONNECT -> POST with user name, password, client id and address -> allow  --> the rules in the answer
@@ -9,19 +9,21 @@
 //! Invariant: without an answer that allows it, nobody enters.
 
 mod answer;
+mod emqx4;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::Method;
 use covey_contract::access::MAX_PASSWORD_BYTES;
-use covey_contract::config::{Credentials, Http as Settings};
+use covey_contract::config::{Credentials, Dialect, Http as Settings};
 use futures::future::BoxFuture;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use self::answer::{Answer, Verdict};
-use super::endpoint::{AT_A_TIME, Endpoint, Error};
+use super::endpoint::{AT_A_TIME, Endpoint, Error, JSON};
 use super::observer::SourceResult;
 use super::remote::Remote;
 use super::user_source::{Client, Refused, SourceContext, UserSource};
@@ -39,7 +41,12 @@ struct Login<'a> {
 /// Users whom an HTTP service admits.
 pub(super) struct Http {
     endpoint: Arc<Endpoint>,
+    dialect: Dialect,
     superusers: bool,
+    /// Groups of every client.
+    groups: Arc<[Box<str>]>,
+    /// Whether a service for EMQX 4 has refused a client without a name when it was last asked. Until then it admits nobody.
+    is_selective: AtomicBool,
     remote: Remote,
     context: SourceContext,
 }
@@ -49,7 +56,10 @@ impl Http {
     pub(super) fn open(settings: &Settings, context: SourceContext) -> Self {
         Self {
             endpoint: Arc::new(Endpoint::open(settings.url.clone(), settings.credentials.clone())),
+            dialect: settings.dialect,
             superusers: settings.superusers,
+            groups: settings.groups.iter().map(|group| group.as_str().into()).collect(),
+            is_selective: AtomicBool::new(false),
             remote: Remote::new(AT_A_TIME, context.clone()),
             context,
         }
@@ -69,11 +79,15 @@ impl Http {
         }
         let answer = self.ask(&client).await?;
         match answer.result {
+            // Many servers answer 200 at a wrong URL, and a login can come before the first probe.
+            Verdict::Allow if self.dialect == Dialect::Emqx4 && !self.is_selective.load(Ordering::Relaxed) => {
+                self.ask(&Client { username: "", password: &[], client_id: "", ..client }).await?;
+            }
             Verdict::Allow => {}
             Verdict::Deny => return Err(Refused::Wrong),
             Verdict::Ignore => return Err(Refused::Unknown),
         }
-        let grant = answer.grant(&client, self.superusers).map_err(|problem| {
+        let grant = answer.grant(&client, self.superusers, self.groups.clone()).map_err(|problem| {
             info!(username = client.username, problem, "the answer of the HTTP service of users cannot be used");
             Refused::Unavailable
         })?;
@@ -81,7 +95,24 @@ impl Http {
     }
 
     async fn post(&self, login: &Login<'_>) -> Result<Answer, Error> {
-        Ok(serde_json::from_slice(&self.endpoint.request(Method::POST, serde_json::to_vec(login)?).await?)?)
+        let answer = if self.dialect == Dialect::Emqx4 && !self.endpoint.wants_json() {
+            self.endpoint.request(Method::POST, emqx4::FORM, emqx4::form(login)).await
+        } else {
+            self.endpoint.request(Method::POST, JSON, serde_json::to_vec(login)?).await
+        };
+        match self.dialect {
+            Dialect::Emqx5 => Ok(serde_json::from_slice(&answer?)?),
+            Dialect::Emqx4 => {
+                let verdict = emqx4::verdict(answer)?;
+                if login.username.is_empty() {
+                    self.is_selective.store(verdict != Verdict::Allow, Ordering::Relaxed);
+                    if verdict == Verdict::Allow {
+                        return Err(Error::AdmitsAll);
+                    }
+                }
+                Ok(verdict.into())
+            }
+        }
     }
 
     /// Asks the service about a client, unless it is known to be down.

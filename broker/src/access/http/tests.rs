@@ -8,6 +8,7 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use covey_contract::access::{User, entry_of_group};
 use covey_contract::config::Authentication;
 use covey_contract::names::HTTP_HEADERS;
 use futures::stream;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::access::tests::injection::hostile_names;
-use crate::access::tests::{Disk, login, may_publish};
+use crate::access::tests::{Disk, allow, apply, document, hmac, login, may_publish, user};
 use crate::access::{Access, Failure};
 
 async fn answer(headers: HeaderMap, body: Bytes) -> Response {
@@ -50,12 +51,28 @@ async fn answer(headers: HeaderMap, body: Bytes) -> Response {
 
 /// Opens access control with the user "worker", and a service for all others.
 async fn open(disk: &Disk, superusers: bool) -> Access {
+    let settings = serve(disk, Router::new().fallback(answer), "Authorization: Bearer abc\n").await;
+    disk.open_sources(Authentication { http: Some(Settings { superusers, ..settings }), ..Authentication::default() })
+        .await
+}
+
+/// Starts a service, and returns the settings for it.
+async fn serve(disk: &Disk, service: Router, headers: &str) -> Settings {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/login", listener.local_addr().unwrap());
-    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
-    std::fs::write(disk.mount.path().join(HTTP_HEADERS), "Authorization: Bearer abc\n").unwrap();
-    let http = Some(Settings { url, credentials: disk.mount.path().into(), superusers });
-    disk.open_sources(Authentication { http, ..Authentication::default() }).await
+    tokio::spawn(async move { axum::serve(listener, service).await });
+    std::fs::write(disk.mount.path().join(HTTP_HEADERS), headers).unwrap();
+    Settings { url, credentials: disk.mount.path().into(), superusers: false, dialect: Dialect::Emqx5, groups: vec![] }
+}
+
+/// Opens access control with a service for EMQX 4, whose clients are in a group that may use the topics below their name.
+async fn open_emqx_4(disk: &Disk, service: Router, headers: &str) -> Access {
+    let settings =
+        Settings { dialect: Dialect::Emqx4, groups: vec!["old".into()], ..serve(disk, service, headers).await };
+    let access = disk.open_sources(Authentication { http: Some(settings), ..Authentication::default() }).await;
+    let group = User { name: entry_of_group("old"), ..User::anonymous(vec![allow("{username}/#")]) };
+    apply(&access, &document(2, vec![group, user("worker", hmac("secret"), "a")])).await;
+    access
 }
 
 #[tokio::test]
@@ -110,4 +127,65 @@ async fn no_name_leaves_its_field_of_the_request() {
         let refused = access.authenticate(Some(&name), Some(b"secret"), &name, [10, 0, 0, number].into(), &[]).await;
         assert_eq!(refused.unwrap_err(), Failure::BadCredentials, "{name:.20}");
     }
+}
+
+#[tokio::test]
+async fn a_service_for_emqx_4_admits_by_its_status_and_never_by_a_doubtful_answer() {
+    /// Position of the answer to a client without a name.
+    const WITHOUT_NAME: usize = 6;
+    const WRONG: Option<Failure> = Some(Failure::BadCredentials);
+    const UNAVAILABLE: Option<Failure> = Some(Failure::Unavailable);
+    const ANSWERS: [(u16, &str, Option<Failure>); 18] = [
+        (200, "", None),
+        (200, "ok", None),
+        (200, r#"{"code": 0}"#, None),
+        (200, "ignore", WRONG),
+        (200, "\"Ignore\"\n", WRONG),
+        (400, "ok", WRONG),
+        (401, "", WRONG),
+        (404, "", WRONG),
+        (200, "deny", UNAVAILABLE),
+        (200, "false", UNAVAILABLE),
+        (200, " <html>Welcome</html>", UNAVAILABLE),
+        (200, r#"{"mountpoint": "site/7/"}"#, UNAVAILABLE),
+        (200, r#"{"result": "deny"}"#, UNAVAILABLE),
+        (200, r#"{"result": "ignore"}"#, UNAVAILABLE),
+        (200, r#"{"result": "allow", "acl": []}"#, UNAVAILABLE),
+        (204, "", UNAVAILABLE),
+        (302, "", UNAVAILABLE),
+        (500, "", UNAVAILABLE),
+    ];
+    let service = async |form: String| {
+        let number: usize = form.split(['&', '=']).nth(3).unwrap().parse().unwrap_or(WITHOUT_NAME);
+        (StatusCode::from_u16(ANSWERS[number].0).unwrap(), ANSWERS[number].1)
+    };
+    let disk = Disk::new();
+    let access = open_emqx_4(&disk, Router::new().fallback(service), "").await;
+    for (number, (status, body, failure)) in ANSWERS.into_iter().enumerate() {
+        assert_eq!(login(&access, &number.to_string(), "x").await.err(), failure, "{status} {body}");
+    }
+    let admitted = login(&access, "0", "x").await.unwrap();
+    assert!(may_publish(&admitted, "0/a") && !may_publish(&admitted, "1/a"));
+}
+
+#[tokio::test]
+async fn a_service_for_emqx_4_gets_a_form_that_no_name_leaves_or_json_if_the_headers_say_so() {
+    let form = "clientid=c1&username=a%26username%3Db%20%2B%2541%C3%A4&password=x%0A&peerhost=127.0.0.1";
+    let json = r#"{"username":"a&username=b +%41ä","password":"x\n","clientid":"c1","peerhost":"127.0.0.1"}"#;
+    for (headers, wanted) in [("", (emqx4::FORM, form)), ("Content-Type: application/json", (JSON, json))] {
+        let service = async move |headers: HeaderMap, body: String| {
+            let is_wanted = (headers["content-type"].to_str().unwrap(), body.as_str()) == wanted;
+            if is_wanted { StatusCode::OK } else { StatusCode::BAD_REQUEST }
+        };
+        let disk = Disk::new();
+        let access = open_emqx_4(&disk, Router::new().fallback(service), headers).await;
+        assert!(login(&access, "a&username=b +%41ä", "x\n").await.is_ok(), "{wanted:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_answers_200_to_everything_counts_as_down() {
+    let disk = Disk::new();
+    let access = open_emqx_4(&disk, Router::new().fallback(async || "ok"), "").await;
+    assert_eq!(login(&access, "eve", "guess").await.unwrap_err(), Failure::Unavailable);
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::keys::{self, Key, MOST};
-use crate::access::endpoint::Endpoint;
+use crate::access::endpoint::{Endpoint, JSON};
 use crate::access::observer::{Observer, SourceResult};
 use crate::access::remote::Remote;
 use crate::access::user_source::SourceContext;
@@ -90,7 +90,7 @@ impl Published {
     async fn fetch(&self) -> Result<Vec<Key>, String> {
         let endpoint = self.endpoint.clone();
         tokio::task::spawn_blocking(move || endpoint.reload()).await.map_err(|error| error.to_string())?;
-        let body = self.endpoint.request(Method::GET, vec![]).await.map_err(|error| error.to_string())?;
+        let body = self.endpoint.request(Method::GET, JSON, vec![]).await.map_err(|error| error.to_string())?;
         let keys = keys::of_set(&body)?;
         match keys.len() {
             1..=MOST => Ok(keys),

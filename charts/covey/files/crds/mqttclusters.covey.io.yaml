@@ -235,9 +235,28 @@ spec:
                   http:
                     description: >-
                       An HTTP service that admits or refuses clients, and answers as it does to EMQX
-                      5. It is asked when a client connects. While it does not answer, new clients with
-                      users of it are refused with 0x88.
+                      5 or EMQX 4. It is asked when a client connects. While it does not answer, new
+                      clients with users of it are refused with 0x88.
                     properties:
+                      dialect:
+                        default: Emqx5
+                        description: "Emqx5 (the default): the request is JSON, and the answer is JSON with the result and the rules. Emqx4: the request is a form, as emqx_auth_http sends it; status 200 admits the client unless the body is ignore, and 4xx refuses it. Every other answer refuses the client with 0x88."
+                        enum:
+                        - Emqx5
+                        - Emqx4
+                        type: string
+                      groups:
+                        description: >-
+                          Groups of every client that the service admits, at most 32. It gets the rules
+                          of each MqttAcl that has one of them in subjects.groups. Needed with the dialect
+                          Emqx4.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 32
+                        type: array
+                        x-kubernetes-list-type: set
                       secretName:
                         description: "Name of a Secret in this namespace with headers (one in each line, as in Authorization: Bearer abc), and ca.crt if the authority of the server's certificate is not a public one. Both may be missing. A change is used within about a minute."
                         maxLength: 253
@@ -253,7 +272,7 @@ spec:
                       url:
                         description: >-
                           URL to which brokers send a POST request with username, password, clientid and
-                          peerhost as JSON. Passwords are readable on the way to a URL with http.
+                          peerhost. Passwords are readable on the way to a URL with http.
                         maxLength: 2048
                         minLength: 1
                         type: string
@@ -263,6 +282,11 @@ spec:
                     required:
                     - url
                     type: object
+                    x-kubernetes-validations:
+                    - message: "authentication.http.dialect Emqx4 needs groups: its answers have no rules"
+                      rule: self.dialect != 'Emqx4' || has(self.groups) && size(self.groups) > 0
+                    - message: authentication.http.superusers needs the dialect Emqx5
+                      rule: self.dialect != 'Emqx4' || !self.superusers
                   jwt:
                     description: >-
                       JSON Web Tokens of one issuer, which clients send as their passwords. A client

@@ -4,9 +4,9 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
-use covey_contract::config::{self, Driver, SqlQuery};
+use covey_contract::config::{self, Dialect, Driver, SqlQuery};
 use covey_contract::names;
-use covey_crds::{MqttClusterSpec, Sql, SqlDriver, format};
+use covey_crds::{HttpDialect, MqttClusterSpec, Sql, SqlDriver, format};
 use http::Uri;
 
 use super::Problems;
@@ -46,8 +46,19 @@ pub(super) fn http(spec: &MqttClusterSpec, problems: &mut Problems) -> Option<Va
         http.secret_name.as_deref().is_none_or(format::is_object_name),
         "authentication.http.secretName must be the name of a Secret",
     );
-    let (url, credentials) = (http.url.clone(), names::PATH_HTTP.into());
-    let settings = config::Http { url, credentials, superusers: http.superusers };
+    let dialect = match http.dialect {
+        HttpDialect::Emqx5 => Dialect::Emqx5,
+        HttpDialect::Emqx4 => Dialect::Emqx4,
+    };
+    if dialect == Dialect::Emqx4 {
+        problems.expect(
+            !http.groups.is_empty(),
+            "authentication.http.dialect Emqx4 needs groups: its answers have no rules",
+        );
+        problems.expect(!http.superusers, "authentication.http.superusers needs the dialect Emqx5");
+    }
+    let (url, credentials, groups) = (http.url.clone(), names::PATH_HTTP.into(), http.groups.clone());
+    let settings = config::Http { url, credentials, superusers: http.superusers, dialect, groups };
     Some(ValidatedHttp { settings, secret: http.secret_name.clone() })
 }
 
