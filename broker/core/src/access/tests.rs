@@ -154,8 +154,9 @@ fn any_rule() -> impl Strategy<Value = Rule> {
 }
 
 proptest! {
-    // A million cases: PROPTEST_CASES=25000.
-    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases * 40, ..ProptestConfig::default() })]
+    // PROPTEST_CASES replaces this number. A million cases:
+    // PROPTEST_CASES=1000000 cargo test --release -p covey-core naive
+    #![proptest_config(ProptestConfig::with_cases(10_240))]
 
     #[test]
     fn a_naive_implementation_decides_the_same(

@@ -138,8 +138,10 @@ pub(super) fn verify(
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use jsonwebtoken::{EncodingKey, decode_header, encode};
-    use rcgen::KeyPair;
+    use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256};
     use serde_json::json;
 
     use super::*;
@@ -158,6 +160,48 @@ mod tests {
         let token = encode(header, &json!({"exp": 4_000_000_000_u64}), key).unwrap();
         let header = decode_header(&token).unwrap();
         verify(keys, token.as_bytes(), &header, &Validation::default()).is_ok()
+    }
+
+    /// Returns a new key that signs with this algorithm, and each way to mount what verifies it.
+    fn key_for(algorithm: Algorithm) -> (EncodingKey, Vec<Files>) {
+        type Read = fn(&[u8]) -> jsonwebtoken::errors::Result<EncodingKey>;
+        let (kind, read): (_, Read) = match algorithm {
+            Algorithm::HS256 => {
+                let secret: [u8; 64] = rand::random();
+                return (EncodingKey::from_secret(&secret), vec![files("", "", &secret)]);
+            }
+            Algorithm::ES256 => (&PKCS_ECDSA_P256_SHA256, EncodingKey::from_ec_pem),
+            Algorithm::ES384 => (&PKCS_ECDSA_P384_SHA384, EncodingKey::from_ec_pem),
+            Algorithm::EdDSA => (&PKCS_ED25519, EncodingKey::from_ed_pem),
+            _ => (&PKCS_RSA_SHA256, EncodingKey::from_rsa_pem),
+        };
+        let pair = KeyPair::generate_for(kind).unwrap();
+        let key = read(pair.serialize_pem().as_bytes()).unwrap();
+        let jwk = if algorithm == Algorithm::EdDSA {
+            json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(pair.public_key_raw())})
+        } else {
+            let mut jwk = Jwk::from_encoding_key(&key, algorithm).unwrap();
+            jwk.common.key_algorithm = None;
+            json!(jwk)
+        };
+        (key, vec![files("", &pair.public_key_pem(), b""), files(&json!({"keys": [jwk]}).to_string(), "", b"")])
+    }
+
+    #[test]
+    fn every_algorithm_verifies_with_its_own_key_and_with_no_other() {
+        use Algorithm::{ES256, ES384, EdDSA, HS256, HS384, HS512, PS256, PS384, PS512, RS256, RS384, RS512};
+        let kinds: [&[Algorithm]; 5] =
+            [&[HS256, HS384, HS512], &[RS256, RS384, RS512, PS256, PS384, PS512], &[ES256], &[ES384], &[EdDSA]];
+        let all: Vec<_> = kinds.iter().chain(&kinds).map(|algorithms| (algorithms, key_for(algorithms[0]))).collect();
+        for (signer, (algorithms, (key, _))) in all.iter().enumerate().take(kinds.len()) {
+            for (verifier, (_, (_, mounts))) in all.iter().enumerate() {
+                for (mount, algorithm) in mounts.iter().flat_map(|mount| algorithms.iter().map(move |one| (mount, one)))
+                {
+                    let verified = is_right(&mount.keys().unwrap(), &Header::new(*algorithm), key);
+                    assert_eq!(verified, signer == verifier, "{algorithm:?} with key {verifier}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -241,7 +241,7 @@ pub(super) struct Rules {
 
 impl Default for Rules {
     fn default() -> Self {
-        let users = HashMap::from([("ann".to_owned(), b"secret".to_vec())]);
+        let users = HashMap::from(["ann", "of-sql"].map(|name| (name.to_owned(), b"secret".to_vec())));
         let denied = Mutex::new(vec!["denied".into()]);
         Self {
             users: Mutex::new(users),
@@ -305,7 +305,7 @@ impl Principal for User {
     }
 
     fn is_in_document(&self) -> bool {
-        true
+        self.name != "of-sql"
     }
 
     fn quotas(&self) -> Option<Quotas> {
@@ -364,6 +364,9 @@ impl Guard for Rules {
         *self.peer.lock() = Some(peer);
         let Some(name) = username else { return Ok(self.user("")) };
         assert_ne!(client_id, "panic", "requested by the test");
+        if client_id == "slow" {
+            tokio::time::sleep(super::SECOND / 10).await;
+        }
         if client_id == "not-yours" {
             return Err(ReasonCode::NotAuthorized);
         }

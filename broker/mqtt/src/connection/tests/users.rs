@@ -17,6 +17,12 @@ fn ann(client_id: &str) -> Connect {
     Connect { client_id: text(client_id), username: Some(text("ann")), password: Some("secret".into()), ..connect(V5) }
 }
 
+/// Adds a will of QoS 1 for the topic "gone".
+fn with_will(connect: Connect) -> Connect {
+    let (qos, properties) = (QoS::AtLeastOnce, WillProperties::default());
+    Connect { will: Some(Will { topic: text("gone"), payload: "x".into(), qos, retain: false, properties }), ..connect }
+}
+
 /// Connects and leaves again. Time is paused, so a sleep ends only when all tasks wait.
 async fn visit(bench: &Bench, connect: Connect) -> ReasonCode {
     let reason = bench.try_connect(connect).await.1.reason;
@@ -92,20 +98,39 @@ async fn a_flapping_client_is_banned_for_a_time_and_only_by_its_own_connections(
 async fn a_will_is_judged_again_when_its_connection_ends() {
     for (denied, removed, is_dropped) in [("other", "bob", false), ("gone", "bob", true), ("other", "ann", true)] {
         let (bench, qos) = (Bench::new(), QoS::AtLeastOnce);
-        let will = Will {
-            topic: text("gone"),
-            payload: "x".into(),
-            qos,
-            retain: false,
-            properties: WillProperties::default(),
-        };
-        let client = bench.connect_with(Connect { will: Some(will), ..ann("c") }).await;
+        let client = bench.connect_with(with_will(ann("c"))).await;
         bench.rules.deny(denied);
         bench.rules.remove_user(removed);
         drop(client);
         bench.all_over().await;
         assert_eq!([bench.fake.ended()[0].drop_will, bench.counts.has(Count::NotAllowed(qos))], [is_dropped; 2]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_rules_judge_the_will_of_a_user_whom_another_source_no_longer_has() {
+    for (denied, is_dropped) in [("other", false), ("gone", true)] {
+        let bench = Bench::new();
+        let mut client = bench.connect_with(with_will(Connect { username: Some(text("of-sql")), ..ann("c") })).await;
+        bench.rules.deny(denied);
+        client.expect_silence(SECOND).await;
+        bench.rules.remove_user("of-sql");
+        client.expect_end(ReasonCode::NotAuthorized).await;
+        bench.all_over().await;
+        assert_eq!((bench.fake.request().access_revision, bench.fake.ended()[0].drop_will), (None, is_dropped));
+    }
+}
+
+/// Only a later revision may discard the will. One that came during the login has accepted it.
+#[tokio::test(start_paused = true)]
+async fn a_will_names_the_revision_at_the_end_of_its_login() {
+    let bench = Bench::new();
+    let change = async {
+        sleep(SECOND / 20).await;
+        bench.rules.deny("other");
+    };
+    let _client = tokio::join!(bench.connect_with(with_will(ann("slow"))), change);
+    assert_eq!(bench.fake.request().access_revision, Some(2));
 }
 
 #[tokio::test(start_paused = true)]

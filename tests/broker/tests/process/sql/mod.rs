@@ -3,6 +3,7 @@
 
 mod faults;
 mod migration;
+mod names;
 mod server;
 
 use std::path::PathBuf;
@@ -19,18 +20,21 @@ use super::{Folder, folder};
 /// Longer than `cacheTtl` in the manifest, and the time for two queries.
 const WITHIN: Duration = Duration::from_secs(15);
 
-/// The tables of EMQX 4. The hashes are those of "open sesame", made with hashlib of Python.
+/// The tables of EMQX 4. The hashes are those of "open sesame", made with hashlib of Python. The collation takes many
+/// look-alikes for the same name.
 const EMQX_4: &str = "
 create table mqtt_user (id int unsigned auto_increment primary key, username varchar(100) unique, password varchar(100),
-  salt varchar(35), is_superuser tinyint(1) default 0, created datetime);
+  salt varchar(35), is_superuser tinyint(1) default 0, created datetime) collate utf8mb4_unicode_ci;
 create table mqtt_acl (id int unsigned auto_increment primary key, allow int default 1, ipaddr varchar(60),
-  username varchar(100), clientid varchar(100), access int not null, topic varchar(100) not null);
+  username varchar(100), clientid varchar(100), access int not null, topic varchar(100) not null)
+  collate utf8mb4_unicode_ci;
 insert into mqtt_user (username, password) values
   ('ann', '41ef4bb0b23661e66301aac36066912dac037827b4ae63a7b1165a5aa93ed4eb'),
   ('worker', '41ef4bb0b23661e66301aac36066912dac037827b4ae63a7b1165a5aa93ed4eb');
 insert into mqtt_acl (allow, ipaddr, username, clientid, access, topic) values
   (0, null, '$all', null, 3, '#'),
   (1, null, 'ann', null, 3, 'plant/%u/#'),
+  (1, null, 'ann', null, 3, 'device/%c/#'),
   (1, '192.0.2.7', 'ann', null, 3, 'far/#'),
   (0, null, 'ann', null, 2, 'plant/ann/secret');
 ";
@@ -45,7 +49,8 @@ insert into mqtt_user (username, password_hash, salt, is_superuser) values
   ('ann', 'bbd2db92db49887c7cf100e224ebe6d91d91bed31ed2fe30bebdbe7f94de3c24', 'salt', true);
 insert into mqtt_acl (username, permission, action, topic) values
   ('ann', 'deny', 'publish', 'plant/ann/secret'),
-  ('ann', 'allow', 'all', 'plant/${username}/#');
+  ('ann', 'allow', 'all', 'plant/${username}/#'),
+  ('ann', 'allow', 'all', 'device/${clientid}/#');
 ";
 
 /// The settings for [`EMQX_5`].
@@ -127,29 +132,13 @@ async fn users_of_emqx_4_in_mariadb_log_in_with_their_rules() -> Result<()> {
     local.stop().await
 }
 
-/// Wrong passwords, SQL in names, and a password in the database of a user that has an `MqttUser`.
+/// Wrong passwords, hostile names, and a password in the database of a user that has an `MqttUser`.
 async fn refuses_what_it_should(local: &Local) -> Result<()> {
-    let with = |client_id: &str, username: &str, password: &str| Options::new(client_id, username, password);
-    for options in [
-        with("c2", "ann", "open sesame!"),
-        with("c2", "eve", "open sesame"),
-        with("c2", "ANN", "open sesame"),
-        with("c2", "ann' or '1'='1", "open sesame"),
-        with("c2", "ann' -- ", "open sesame"),
-        with("c2", "' union select password, null, 1 from mqtt_user -- ", "open sesame"),
-        with("c2", "\u{e4}nn", "open sesame"),
-        with("c2", "a%", "open sesame"),
-        with("c2", &format!("ann{}", " ".repeat(65_532)), "open sesame"),
-        with("c2", "$all", "open sesame"),
-        with("c2", "worker", "open sesame"),
-    ] {
-        assert_eq!(refusal(local, &options).await?, ReasonCode::BadUserNameOrPassword, "{:?}", options.username);
+    for (username, password) in [("ann", "open sesame!"), ("eve", "open sesame"), ("worker", "open sesame")] {
+        let options = Options::new("c2", username, password);
+        assert_eq!(refusal(local, &options).await?, ReasonCode::BadUserNameOrPassword, "{username}");
     }
-    // The query of the rules has the client id.
-    let (mut client, _) = Client::admitted(&local.address(0), &ann("x' or '1'='1")).await?;
-    assert_eq!(client.publish("far/1", "x").await?, ReasonCode::NotAuthorized);
-    assert_ne!(client.publish("plant/ann/1", "x").await?, ReasonCode::NotAuthorized);
-    Ok(())
+    names::get_nothing(local).await
 }
 
 /// The database stops and comes back.
@@ -177,8 +166,10 @@ async fn users_of_emqx_5_in_postgresql_log_in_with_their_rules() -> Result<()> {
     let (folder, port) = (folder().await?, free_port()?);
     let server = Server::create(Kind::PostgreSql, folder.path(), port).await?;
     server.run(EMQX_5).await?;
+    // As in EMQX 4, the query of the rules has the client id.
+    let settings = POSTGRESQL.replace("ORDER BY", "AND length(${clientid}) > 0 ORDER BY");
     let local =
-        Local::start(&manifest(&folder, port, "5s", POSTGRESQL)?, &folder.path().join("data"), free_port()?).await?;
+        Local::start(&manifest(&folder, port, "5s", &settings)?, &folder.path().join("data"), free_port()?).await?;
     let (mut client, _) = Client::admitted(&local.address(0), &ann("c1")).await?;
     assert_eq!(client.subscribe("plant/ann/#").await?, ReasonCode::GrantedQos1);
     assert_eq!(client.publish("plant/ann/1", "x").await?, ReasonCode::Success);
@@ -187,4 +178,25 @@ async fn users_of_emqx_5_in_postgresql_log_in_with_their_rules() -> Result<()> {
     }
     refuses_what_it_should(&local).await?;
     local.stop().await
+}
+
+#[tokio::test]
+async fn a_superuser_may_do_everything_only_where_that_is_switched_on() -> Result<()> {
+    let (folder, port) = (folder().await?, free_port()?);
+    let server = Server::create(Kind::PostgreSql, folder.path(), port).await?;
+    server.run(EMQX_5).await?;
+    server.run("insert into mqtt_user select 9, 'bob', password_hash, salt, false from mqtt_user").await?;
+    for is_on in [false, true] {
+        let file = manifest(&folder, port, "5s", &format!("{POSTGRESQL}, superusers: {is_on}"))?;
+        let local = Local::start(&file, &folder.path().join(format!("data-{is_on}")), free_port()?).await?;
+        for (username, is_superuser) in [("ann", true), ("bob", false)] {
+            let options = Options::new(username, username, "open sesame");
+            let (mut client, _) = Client::admitted(&local.address(0), &options).await?;
+            let answers = [client.publish("plant/ann/secret", "x").await?, client.subscribe("#").await?];
+            let allowed = answers.map(|answer| answer != ReasonCode::NotAuthorized);
+            assert_eq!(allowed, [is_on && is_superuser; 2], "{username} with superusers: {is_on}");
+        }
+        local.stop().await?;
+    }
+    Ok(())
 }
