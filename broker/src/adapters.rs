@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::access::{self, Access, AuthMethod, AuthResult, Principal, SourceResult};
+use crate::access::{self, Access, AuthMethod, AuthResult, Principal, Source, SourceResult};
 use crate::admin;
 use crate::client_port::ClientPort;
 use crate::metrics::{AclAction, AclResult, DropReason, Kicked, Metrics, PacketType, gauge_value};
@@ -252,12 +252,12 @@ impl access::Observer for MetricsObserver {
         self.0.access.load_failures.inc();
     }
 
-    fn source_asked(&self, result: SourceResult) {
-        self.0.access.source_queries.get(result).inc();
+    fn source_asked(&self, source: Source, result: SourceResult) {
+        self.0.access.source_queries.get(source).get(result).inc();
     }
 
-    fn source_down(&self, is_down: bool) {
-        self.0.access.source_down.set(i64::from(is_down));
+    fn source_down(&self, source: Source, is_down: bool) {
+        self.0.access.source_down.get(source).set(i64::from(is_down));
     }
 
     fn rejected(&self, revision: u64) {
@@ -357,8 +357,8 @@ mod tests {
         observer.enforced(7);
         observer.load_failed();
         observer.rejected(9);
-        observer.source_asked(SourceResult::Busy);
-        observer.source_down(true);
+        observer.source_asked(Source::Http, SourceResult::Busy);
+        observer.source_down(Source::Jwks, true);
         let text = metrics.encode().unwrap();
         for line in [
             r#"mqtt_broker_auth_total{result="rate_limit"} 1"#,
@@ -367,8 +367,9 @@ mod tests {
             "mqtt_broker_acl_revision 7",
             "mqtt_broker_acl_load_failures_total 1",
             "mqtt_broker_acl_rejected_revision 9",
-            r#"mqtt_broker_auth_source_queries_total{result="busy"} 1"#,
-            "mqtt_broker_auth_source_down 1",
+            r#"mqtt_broker_auth_source_queries_total{result="busy",source="http"} 1"#,
+            r#"mqtt_broker_auth_source_down{source="jwks"} 1"#,
+            r#"mqtt_broker_auth_source_down{source="sql"} 0"#,
         ] {
             assert!(text.lines().any(|found| found == line), "{line} is missing in\n{text}");
         }

@@ -58,7 +58,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 pub use self::denials::Denials;
-pub use self::observer::{AuthMethod, AuthResult, Observer, SourceResult};
+pub use self::observer::{AuthMethod, AuthResult, Observer, Source, SourceResult};
 pub use self::question::{Decision, Question, answer, decide, refusal};
 pub use self::review::{Review, ReviewError};
 pub use self::scram::Exchange;

@@ -33,6 +33,17 @@ pub enum AuthMethod {
     PasswordHash,
 }
 
+/// Another program that is asked about users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Source {
+    /// The database.
+    Sql,
+    /// The HTTP service.
+    Http,
+    /// The issuer of tokens, which is asked for its keys.
+    Jwks,
+}
+
 /// Result of a question to another program that has users, such as a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum SourceResult {
@@ -71,10 +82,10 @@ pub trait Observer: fmt::Debug + Send + Sync + 'static {
     fn load_failed(&self);
 
     /// Another program was asked about a user.
-    fn source_asked(&self, result: SourceResult);
+    fn source_asked(&self, source: Source, result: SourceResult);
 
-    /// One of these programs stopped answering, or all answer again.
-    fn source_down(&self, is_down: bool);
+    /// One of these programs stopped answering, or answers again.
+    fn source_down(&self, source: Source, is_down: bool);
 
     /// The last refused revision above the enforced one changed; 0 means none.
     fn rejected(&self, revision: u64);

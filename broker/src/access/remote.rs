@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
-use super::observer::SourceResult;
+use super::observer::{Source, SourceResult};
 use super::user_source::{Refused, SourceContext};
 
 /// Interval between probes while there is no answer.
@@ -25,6 +25,7 @@ const WAITING: usize = 500;
 
 /// The other program.
 pub(super) struct Remote {
+    source: Source,
     /// One permit per question that may run.
     free: Semaphore,
     /// One permit per question that may run or wait.
@@ -41,9 +42,9 @@ pub(super) struct Turn<'a> {
 
 impl Remote {
     /// `at_a_time` is the number of questions that run.
-    pub(super) fn new(at_a_time: usize, context: SourceContext) -> Self {
+    pub(super) fn new(source: Source, at_a_time: usize, context: SourceContext) -> Self {
         let (free, places) = (Semaphore::new(at_a_time), Semaphore::new(WAITING));
-        Self { free, places, is_down: AtomicBool::new(false), context }
+        Self { source, free, places, is_down: AtomicBool::new(false), context }
     }
 
     /// Waits until a login may ask.
@@ -56,7 +57,7 @@ impl Remote {
         }
         let turn = self.probing_turn().await;
         if turn.is_none() {
-            self.context.observer.source_asked(SourceResult::Busy);
+            self.count(SourceResult::Busy);
         }
         turn.ok_or(Refused::Busy)
     }
@@ -79,11 +80,16 @@ impl Remote {
         }
     }
 
+    /// Counts a question.
+    pub(super) fn count(&self, result: SourceResult) {
+        self.context.observer.source_asked(self.source, result);
+    }
+
     /// Logs and counts a login that rests on an earlier answer, if the program does not answer now.
     pub(super) fn note_cached_login(&self, username: &str) {
         if self.is_down() {
             info!(username, "login answered from the cache while its source is down");
-            self.context.observer.source_asked(SourceResult::Cached);
+            self.count(SourceResult::Cached);
         }
     }
 
@@ -96,10 +102,7 @@ impl Remote {
         if self.is_down.swap(is_down, Ordering::Relaxed) == is_down {
             return false;
         }
-        let down = &self.context.sources_down;
-        let others =
-            if is_down { down.fetch_add(1, Ordering::Relaxed) } else { down.fetch_sub(1, Ordering::Relaxed) - 1 };
-        self.context.observer.source_down(is_down || others > 0);
+        self.context.observer.source_down(self.source, is_down);
         true
     }
 }
@@ -114,7 +117,7 @@ mod tests {
     use crate::access::tests::Counts;
 
     fn remote() -> Remote {
-        Remote::new(8, SourceContext::new(Arc::new(Counts::default())))
+        Remote::new(Source::Sql, 8, SourceContext::new(Arc::new(Counts::default())))
     }
 
     #[tokio::test]

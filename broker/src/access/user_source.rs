@@ -11,7 +11,6 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -102,18 +101,11 @@ pub(super) struct SourceContext {
     pub(super) observer: Arc<dyn Observer>,
     /// Revision of the access document, whose receivers ask for their rights again.
     pub(super) revision: watch::Sender<u64>,
-    /// Number of sources that do not answer.
-    pub(super) sources_down: Arc<AtomicUsize>,
 }
 
 impl SourceContext {
     pub(super) fn new(observer: Arc<dyn Observer>) -> Self {
-        Self {
-            passwords: Arc::new(Passwords::new(observer.clone())),
-            observer,
-            revision: watch::Sender::new(0),
-            sources_down: Arc::default(),
-        }
+        Self { passwords: Arc::new(Passwords::new(observer.clone())), observer, revision: watch::Sender::new(0) }
     }
 
     /// Has every connection ask for its rights again. Call it once after several grants were changed.

@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 
 use covey_mqtt::connection::{Closed, Rejected};
 
-use crate::access::{AuthMethod, AuthResult, SourceResult};
+use crate::access::{AuthMethod, AuthResult, Source, SourceResult};
 
 /// A label with a fixed set of values.
 pub trait Label: Copy + 'static {
@@ -109,6 +109,11 @@ label_of!(AuthResult, "result", {
     Unavailable = "unavailable",
 });
 
+label_of!(Source, "source", {
+    Sql = "sql",
+    Http = "http",
+    Jwks = "jwks",
+});
 label_of!(SourceResult, "result", {
     Success = "success",
     Busy = "busy",

@@ -8,7 +8,7 @@ use super::label::{
     AclAction, AclResult, Check, DropReason, Family, Family2, Kicked, PacketType, SessionKind, SessionState,
 };
 use super::register::{FAST, Registrar};
-use crate::access::{AuthMethod, AuthResult, SourceResult};
+use crate::access::{AuthMethod, AuthResult, Source, SourceResult};
 
 /// The node as a whole.
 #[derive(Debug)]
@@ -247,10 +247,10 @@ pub struct Access {
     pub auth: Family<AuthResult, IntCounter>,
     /// Seconds.
     pub auth_duration: Family<AuthMethod, Histogram>,
-    /// Questions to the database or the HTTP service of users.
-    pub source_queries: Family<SourceResult, IntCounter>,
+    /// Questions to the database, the HTTP service of users or the issuer of tokens.
+    pub source_queries: Family2<Source, SourceResult, IntCounter>,
     /// 1 while one of them does not answer.
-    pub source_down: IntGauge,
+    pub source_down: Family<Source, IntGauge>,
     /// Decisions of the rules, also for wills and for subscriptions that are checked again.
     pub checks: Family2<AclAction, AclResult, IntCounter>,
     /// Publishes and filters denied to clients.
@@ -276,12 +276,14 @@ impl Access {
                 "Seconds to check credentials, including the wait for a free worker.",
                 &[0.0001, 0.001, 0.01, 0.05, 0.1, 0.5, 1.0, 3.0],
             )?,
-            source_queries: make.counters(
+            source_queries: make.counters2(
                 "auth_source_queries_total",
-                "Questions to the database or the HTTP service of users, by result.",
+                "Questions to the database, the HTTP service of users or the issuer of tokens, by source and result.",
             )?,
-            source_down: make
-                .gauge("auth_source_down", "1 while the database or the HTTP service of users does not answer.")?,
+            source_down: make.gauges(
+                "auth_source_down",
+                "1 while the database, the HTTP service of users or the issuer of tokens does not answer.",
+            )?,
             checks: make.counters2("acl_checks_total", "Decisions of access rules, by action and result.")?,
             denied: make.counters(
                 "acl_denied_total",

@@ -499,7 +499,7 @@ groups:
       summary: Many logins at {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} fail
     threshold: 0.2
   - alert: MqttAuthenticationSourceDown
-    expr: max by (namespace, mqtt_cluster) (mqtt_broker_auth_source_down) == 1
+    expr: max by (namespace, mqtt_cluster, source) (mqtt_broker_auth_source_down) == 1
     for: 1m
     labels:
       kubernetes_operator_part_of: covey
@@ -510,15 +510,15 @@ groups:
         /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
         $labels.mqtt_cluster }}
       description: >-
-        A broker has got no answer from the database in authentication.sql, the service
-        in authentication.http or the issuer at authentication.jwt.jwksUrl for a minute
-        (mqtt_broker_auth_source_down is {{ $value }}). Clients with users there cannot
-        connect; tokens are verified with the known keys for a day.
+        A broker has got no answer from the database in authentication.sql (sql), the
+        service in authentication.http (http) or the issuer at authentication.jwt.jwksUrl
+        (jwks) for a minute (mqtt_broker_auth_source_down is {{ $value }}). Clients with
+        users there cannot connect; tokens are verified with the known keys for a day.
       runbook_url: >-
         https://github.com/covey-io/covey/blob/main/docs/runbook/MqttAuthenticationSourceDown.md
       summary: >-
-        A source of users does not answer {{ $labels.namespace }}/{{
-        $labels.mqtt_cluster }}
+        A source of users ({{ $labels.source }}) does not answer {{ $labels.namespace
+        }}/{{ $labels.mqtt_cluster }}
   - alert: MqttAclDenied
     expr: >-
       sum by (namespace, mqtt_cluster, action)

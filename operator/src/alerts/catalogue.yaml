@@ -673,9 +673,9 @@ alerts:
   group: clients
   severity: critical
   for: 1m
-  expr: max by (namespace, mqtt_cluster) (mqtt_broker_auth_source_down) == 1
-  summary: A source of users does not answer {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
-  description: A broker has got no answer from the database in authentication.sql, the service in authentication.http or the issuer at authentication.jwt.jwksUrl for a minute (mqtt_broker_auth_source_down is {{ $value }}). Clients with users there cannot connect; tokens are verified with the known keys for a day.
+  expr: max by (namespace, mqtt_cluster, source) (mqtt_broker_auth_source_down) == 1
+  summary: A source of users ({{ $labels.source }}) does not answer {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
+  description: A broker has got no answer from the database in authentication.sql (sql), the service in authentication.http (http) or the issuer at authentication.jwt.jwksUrl (jwks) for a minute (mqtt_broker_auth_source_down is {{ $value }}). Clients with users there cannot connect; tokens are verified with the known keys for a day.
   meaning: >-
     The server is down or slow, or cannot be reached; or the database refuses the broker's password or one of the two queries.
   steps:

@@ -24,7 +24,7 @@ use tracing::{info, warn};
 
 use self::answer::{Answer, Verdict};
 use super::endpoint::{AT_A_TIME, Endpoint, Error, JSON};
-use super::observer::SourceResult;
+use super::observer::{Source, SourceResult};
 use super::remote::Remote;
 use super::user_source::{Client, Refused, SourceContext, UserSource};
 use super::users::Principal;
@@ -60,7 +60,7 @@ impl Http {
             superusers: settings.superusers,
             groups: settings.groups.iter().map(|group| group.as_str().into()).collect(),
             is_selective: AtomicBool::new(false),
-            remote: Remote::new(AT_A_TIME, context.clone()),
+            remote: Remote::new(Source::Http, AT_A_TIME, context.clone()),
             context,
         }
     }
@@ -122,7 +122,7 @@ impl Http {
         let login = Login { username: client.username, password, clientid: client.client_id, peerhost: &peerhost };
         let _turn = self.remote.turn().await?;
         let answer = self.post(&login).await;
-        self.context.observer.source_asked(SourceResult::of(&answer));
+        self.remote.count(SourceResult::of(&answer));
         answer.map_err(|error| {
             if error.is_outage() {
                 self.set_down(Some(&error));

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::keys::{self, Key, MOST};
 use crate::access::endpoint::{Endpoint, JSON};
-use crate::access::observer::{Observer, SourceResult};
+use crate::access::observer::{Source, SourceResult};
 use crate::access::remote::Remote;
 use crate::access::user_source::SourceContext;
 
@@ -34,13 +34,12 @@ pub(super) struct Published {
     /// Notified when a token names a key that is not among them.
     unknown_key: Notify,
     pub(super) remote: Remote,
-    observer: Arc<dyn Observer>,
 }
 
 impl Published {
     pub(super) fn new(endpoint: Endpoint, context: SourceContext) -> Self {
-        let (observer, remote) = (context.observer.clone(), Remote::new(1, context));
-        Self { endpoint: Arc::new(endpoint), read: Mutex::default(), unknown_key: Notify::new(), remote, observer }
+        let remote = Remote::new(Source::Jwks, 1, context);
+        Self { endpoint: Arc::new(endpoint), read: Mutex::default(), unknown_key: Notify::new(), remote }
     }
 
     /// Returns the keys, and has them read again soon if none fits the token. `None` if there are no recent ones.
@@ -71,7 +70,7 @@ impl Published {
     /// Reads the keys. Any failure leaves the former ones in use.
     async fn refresh(&self) {
         let fetched = self.fetch().await;
-        self.observer.source_asked(SourceResult::of(&fetched));
+        self.remote.count(SourceResult::of(&fetched));
         let has_changed = self.remote.set_down(fetched.is_err());
         match fetched {
             Ok(keys) => {

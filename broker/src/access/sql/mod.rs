@@ -32,7 +32,7 @@ use self::cache::{Cache, Key};
 use self::rows::Found;
 use super::emqx;
 use super::hash::{Hash, Work};
-use super::observer::{AuthMethod, SourceResult};
+use super::observer::{AuthMethod, Source, SourceResult};
 use super::remote::{PROBE, RETRY, Remote};
 use super::user_source::{Client, Refused, SourceContext, UserSource};
 use super::users::{Principal, compile_rules};
@@ -65,7 +65,7 @@ impl Sql {
             database,
             cache: Mutex::default(),
             work: Mutex::new(Work::new(settings.password_hash.function())),
-            remote: Remote::new(CONNECTIONS as usize, context.clone()),
+            remote: Remote::new(Source::Sql, CONNECTIONS as usize, context.clone()),
             context,
             settings: settings.clone(),
         }
@@ -157,7 +157,7 @@ impl Sql {
         let address = client.peer.to_string();
         let values = Values { username: &client.username, client_id: &client.client_id, address: &address };
         let answer = self.database.rows(query, values).await;
-        self.context.observer.source_asked(SourceResult::of(&answer));
+        self.remote.count(SourceResult::of(&answer));
         answer.map_err(|error| {
             if error.is_outage() {
                 self.set_down(Some(&error));

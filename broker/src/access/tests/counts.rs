@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_core::access::{Action, Decision};
 
-use crate::access::{AuthMethod, AuthResult, Observer, SourceResult};
+use crate::access::{AuthMethod, AuthResult, Observer, Source, SourceResult};
 
 /// What was reported, as far as a test asks.
 #[derive(Debug, Default)]
@@ -44,9 +44,9 @@ impl Observer for Counts {
         self.load_failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn source_asked(&self, _result: SourceResult) {}
+    fn source_asked(&self, _source: Source, _result: SourceResult) {}
 
-    fn source_down(&self, _is_down: bool) {}
+    fn source_down(&self, _source: Source, _is_down: bool) {}
 
     fn rejected(&self, revision: u64) {
         self.rejected.store(revision, Ordering::Relaxed);

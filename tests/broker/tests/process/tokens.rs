@@ -133,10 +133,14 @@ async fn keys_come_from_the_issuer_and_outlast_it() -> Result<()> {
     issuer.abort();
     let unknown = with(encode(&Header::new(Algorithm::HS256), &claims, &EncodingKey::from_secret(b"other"))?);
     assert_eq!(Client::answered(&address, &unknown).await?.1.reason, ReasonCode::BadUserNameOrPassword);
-    let is_down = async || local.metrics(0).await.ok()?.contains("\nmqtt_broker_auth_source_down 1").then_some(());
+    let is_down = async || {
+        local.metrics(0).await.ok()?.contains("\nmqtt_broker_auth_source_down{source=\"jwks\"} 1").then_some(())
+    };
     wait::until("the broker has asked the issuer again", Duration::from_secs(30), is_down).await?;
     Client::admitted(&address, &signed(&claims, &key)?).await?;
-    assert!(local.metrics(0).await?.contains(r#"mqtt_broker_auth_source_queries_total{result="cached"} 1"#));
+    assert!(
+        local.metrics(0).await?.contains(r#"mqtt_broker_auth_source_queries_total{result="cached",source="jwks"} 1"#)
+    );
     local.stop().await
 }
 

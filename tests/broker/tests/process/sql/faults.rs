@@ -34,8 +34,10 @@ async fn relay(listener: TcpListener, port: u16, fault: watch::Receiver<Fault>) 
 }
 
 async fn queries(local: &Local, result: &str) -> Result<u64> {
-    let (name, metrics) =
-        (format!("mqtt_broker_auth_source_queries_total{{result=\"{result}\"}} "), local.metrics(0).await?);
+    let (name, metrics) = (
+        format!("mqtt_broker_auth_source_queries_total{{result=\"{result}\",source=\"sql\"}} "),
+        local.metrics(0).await?,
+    );
     Ok(metrics.lines().find_map(|line| line.strip_prefix(&name)).context(name)?.parse()?)
 }
 

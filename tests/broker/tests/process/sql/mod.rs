@@ -97,7 +97,7 @@ async fn refusal(local: &Local, options: &Options) -> Result<ReasonCode> {
 
 /// Waits until the gauge of the database has this value.
 async fn is_down(local: &Local, value: u8) -> Result<()> {
-    let line = format!("\nmqtt_broker_auth_source_down {value}\n");
+    let line = format!("\nmqtt_broker_auth_source_down{{source=\"sql\"}} {value}\n");
     let shown = async || local.metrics(0).await.ok()?.contains(&line).then_some(());
     wait::until("the metric shows whether the database answers", WITHIN, shown).await
 }
