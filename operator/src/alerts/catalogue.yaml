@@ -655,6 +655,7 @@ alerts:
   - kubectl -n NAMESPACE get mqu; look for a user that is not ready or was changed lately
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'the token of a client is refused'; with authentication.jwt, names the user and the problem
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'in the database'; with authentication.sql, names the users whose rows cannot be used. If the database does not answer, see MqttAuthenticationSourceDown
+  - the command [covey denials](../access.md#why-is-this-client-refused) shows the latest refused logins, with the user names that the clients have sent
   avoid: Do not open anonymous access to get clients going.
   clients: >-
     CONNACK 0x86 for a wrong user name or password, 0x87 for a client id that the user may not take, 0x89 for an address
@@ -705,10 +706,11 @@ alerts:
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'connection closed' | grep 'publish is not allowed'; clients that were disconnected for a denied publish (QoS 0, and MQTT 3.1.1)
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'denied by the access rules'; user, action, topic and rule of each denial, once per connection
   - the command [covey can-i](../access.md#why-is-this-client-refused) names the rule that decides, in the MqttUser or in an MqttAcl that selects it
+  - the command [covey denials](../access.md#why-is-this-client-refused) shows the latest denials of all brokers, with user, client id, topic and rule
   avoid: Do not grant "#" to silence it.
   clients: >-
     A publish gets PUBACK or PUBREC 0x87; at QoS 0 and in 3.1.1 the client is disconnected. A subscription gets SUBACK
-    0x87 (3.1.1: 0x80).
+    0x87 (3.1.1: 0x80). A rule with onDenial keeps or ends the connection instead.
   resolved: The panel "Access decisions" shows at most {raise} denials a second.
   panels: [Access decisions]
 - name: MqttAclNotSynced

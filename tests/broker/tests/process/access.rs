@@ -40,6 +40,11 @@ async fn what_no_rule_allows_is_refused_on_every_broker() -> Result<()> {
         let (mut client, _) = Client::admitted(address, &options).await?;
         assert_eq!(client.publish("secrets/1", "x").await?, ReasonCode::NotAuthorized);
         assert_eq!(client.subscribe("jobs/#").await?, ReasonCode::NotAuthorized);
+        assert_ne!(client.publish("jobs/1", "mine to publish").await?, ReasonCode::NotAuthorized);
+        let log = std::fs::read_to_string(local.config(number).with_file_name("log"))?;
+        assert!(!["mine to publish", &worker, &dispatcher].iter().any(|secret| log.contains(secret)), "{log}");
+        let metrics = local.metrics(number).await?;
+        assert!(!["deploy.", "dispatcher", "jobs/", "secrets/"].iter().any(|name| metrics.contains(name)), "{metrics}");
     }
     local.stop().await
 }
