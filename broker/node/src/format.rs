@@ -68,7 +68,8 @@ fn to_shard(samples: &mut Samples) {
     let publication =
         Publication { qos: QoS::AtLeastOnce, expiry: Some(1010), retained_index: Some(1011), ..publication() };
     let enqueue = Enqueue { sender, publication };
-    samples.add("ToShard.Enqueue", &ToShard::Enqueue(enqueue));
+    samples.add("ToShard.Enqueue", &ToShard::Enqueue(enqueue.clone()));
+    samples.add("ToShard.Publish", &ToShard::Publish(enqueue));
     let qos0 = |receivers| ToShard::Qos0 {
         topic: "a/b".into(),
         publisher: Some("publisher".into()),

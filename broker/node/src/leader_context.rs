@@ -8,6 +8,7 @@ use covey_core::shard::{Operation, Outcome, Publication, Will};
 use covey_raft::RaftGroups;
 use covey_types::GroupId;
 use futures::future::BoxFuture;
+use tokio::sync::oneshot;
 use tracing::warn;
 
 use crate::Observer;
@@ -70,9 +71,9 @@ impl LeaderContext for NodeLeaderContext {
         Box::pin(async move { retained.read(reading).await })
     }
 
-    fn publish_will(&self, key: Box<str>, will: Will) -> BoxFuture<'static, ()> {
+    fn publish_will(&self, key: Box<str>, will: Will, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
         let wills = self.wills.clone();
-        Box::pin(async move { wills.publish(key, will).await })
+        Box::pin(async move { wills.publish(key, will, routed).await })
     }
 
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>> {

@@ -186,7 +186,9 @@ impl Parts {
         let lease = Lease::new();
         let router = Arc::new(Router {
             meta: states.meta.clone(),
-            shards: ShardId::all(config.cluster.shards).map(|shard| ShardClient::new(shard, id)).collect(),
+            shards: ShardId::all(config.cluster.shards)
+                .map(|shard| ShardClient::new(shard, id, format_level.clone()))
+                .collect(),
             peers: Peers::new(id, states.meta.clone()),
             sessions: registry.clone(),
             lease: lease.clone(),

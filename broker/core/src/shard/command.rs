@@ -8,7 +8,7 @@ use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
-use super::session::{Limits, SessionId};
+use super::session::{Holder, Limits, SessionId};
 use super::share::ShareId;
 use crate::rows::{self, UnreadableEntry};
 use crate::subscriptions::Options;
@@ -34,7 +34,8 @@ pub enum Operation {
     ///
     /// Sent by the node of the connection at each CONNECT, for transient sessions too. While the connection holds the
     /// session, a repetition gets the first answer again, except for `missed`. Outcomes: [`Outcome::Claimed`],
-    /// [`Outcome::WrongPrincipal`], or [`Outcome::Stale`] if the node's epoch has ended.
+    /// [`Outcome::WrongPrincipal`], or [`Outcome::Stale`] if the node's epoch has ended or the claim is a repetition whose
+    /// connection has lost the session.
     Claim(Claim),
     /// A connection has ended: its session goes offline, or is removed if its expiry is 0.
     ///
@@ -150,6 +151,14 @@ pub enum Operation {
     ///
     /// Proposed by the leader when there are too many, and written by a recovery. Outcome: [`Outcome::Done`].
     ForgetKeys { keep_bytes: u64 },
+    /// From this entry on the shard follows the rules of a format level. A lower level changes nothing.
+    ///
+    /// Proposed by the leader once all members have that level. Outcome: [`Outcome::Done`].
+    Upgrade { level: u32 },
+    /// Ends a connection whose claim has no answer and is no longer repeated, without its will.
+    ///
+    /// Sent by the node of the connection. Outcomes: [`Outcome::Done`], or `Stale` if it does not hold the session.
+    Withdraw { client: Box<str>, holder: Holder },
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.
@@ -180,7 +189,7 @@ pub struct Claim {
     pub node: NodeId,
     /// Epoch of that node.
     pub epoch: NodeEpoch,
-    /// The connection. With `node` and `epoch` it identifies a repeated claim.
+    /// The connection. Each claim that a node sends to a shard has a higher one than those before it.
     pub connection: ConnectionId,
     /// Clean Start of the CONNECT: an existing session is removed first.
     pub clean_start: bool,
@@ -380,6 +389,13 @@ pub enum Subscribed {
     /// The filter is malformed, the session has the maximum number of subscriptions, or its filters take more than 1
     /// MiB.
     LimitReached,
+}
+
+impl Claim {
+    /// Returns the connection that holds the session after this claim.
+    pub fn holder(&self) -> Holder {
+        Holder { node: self.node, epoch: self.epoch, connection: self.connection }
+    }
 }
 
 impl Entry {

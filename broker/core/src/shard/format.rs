@@ -29,6 +29,7 @@ fn a_shard_keeps_its_bytes() {
     outcomes(&mut samples);
     rows(&mut samples);
     state(&mut samples);
+    ordered_claims(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -308,4 +309,14 @@ fn state(samples: &mut Samples) {
     assert_eq!(outcomes.last(), Some(&Outcome::Done));
     stored(samples, "shard", &rows);
     ShardState::restore(rows).unwrap();
+}
+
+fn ordered_claims(samples: &mut Samples) {
+    let upgrade = Operation::Upgrade { level: ORDERED_CLAIMS };
+    samples.add("Operation.Upgrade", &upgrade);
+    samples.add("Operation.Withdraw", &Operation::Withdraw { client: "client".into(), holder: claim().holder() });
+    let (mut state, mut rows) = (ShardState::default(), BTreeMap::new());
+    state.apply(Entry { time: 0, operations: vec![upgrade, Operation::Claim(claim())] }, &mut rows);
+    samples.row("row.v", &rows[&crate::rows::key(b'v', &[])]);
+    samples.row("row.c", &rows[&crate::rows::key(b'c', &[NODE.get()])]);
 }

@@ -12,6 +12,7 @@
 
 mod acknowledge;
 mod bodies;
+mod claim;
 mod command;
 mod enqueue;
 mod keys;
@@ -23,6 +24,7 @@ mod view;
 
 pub use crate::subscriptions::Options;
 pub use bodies::{Body, Expired};
+pub use claim::ORDERED_CLAIMS;
 pub use command::{
     Claim, Claimed, End, Enqueue, Entry, Join, Once, Operation, Outcome, Publication, SenderSeq, Subscribed,
     Subscription, WantRetained, Will,

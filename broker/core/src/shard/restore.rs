@@ -15,6 +15,8 @@
 //! | `a`, session | subscriptions that await retained messages (`Awaiting`) |
 //! | `w`, number | a will that is due (`Will`) |
 //! | `p`, node | the last number that the node sent (`Sender`) |
+//! | `c`, node | epoch and connection of the last claim of the node |
+//! | `v` | the format level |
 //! | `o`, key | numbers of an exactly-once key that were seen (`Seen`) |
 
 use covey_types::{InboxSeq, NodeId};
@@ -108,6 +110,10 @@ impl ShardState {
             b'p' => {
                 self.senders.insert(NodeId::new(one()?), rows::decode::<Sender>(kind, value)?);
             }
+            b'c' => {
+                self.last_claims.insert(NodeId::new(one()?), rows::decode(kind, value)?);
+            }
+            b'v' => self.format_level = rows::decode(kind, value)?,
             b'w' => {
                 self.wills.insert(one()?, rows::decode::<Will>(kind, value)?);
             }

@@ -1,18 +1,18 @@
 //! [`ShardState`], and how it applies an entry: [`apply`](ShardState::apply) passes each operation to its function.
 //!
-//! Those that open, change and end sessions are here. Messages into inboxes are in `enqueue`, acknowledgements in
-//! `acknowledge`, shared subscriptions in `share`.
+//! Those that change and end sessions are here. Claims are in `claim`, messages into inboxes in `enqueue`,
+//! acknowledgements in `acknowledge`, shared subscriptions in `share`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use covey_codec::QoS;
-use covey_types::{InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
+use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::bodies::Bodies;
-use super::command::{Claim, Claimed, End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
+use super::command::{End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
 use super::keys::Keys;
-use super::session::{Holder, Profile, Session, SessionId};
+use super::session::{Holder, Session, SessionId};
 use super::share::{Share, ShareId};
 use crate::live_copies::LiveCopies;
 use crate::rows::{self, Rows};
@@ -90,6 +90,10 @@ pub struct ShardState {
     pub(super) bodies: Bodies,
     /// Sequence numbers and ended epochs, by sending node.
     pub(super) senders: BTreeMap<NodeId, Sender>,
+    /// Format level whose rules the shard follows; 0 before the first [`Operation::Upgrade`].
+    pub(super) format_level: u32,
+    /// Epoch and connection of the last claim, by node.
+    pub(super) last_claims: BTreeMap<NodeId, (NodeEpoch, ConnectionId)>,
     /// Exactly-once state, by key.
     pub(super) keys: Keys,
     /// Wills to be published, by number.
@@ -154,6 +158,12 @@ impl ShardState {
                 self.keys.shrink_to(keep_bytes, self.header.time, rows);
                 Outcome::Done
             }
+            Operation::Upgrade { level } => {
+                self.format_level = self.format_level.max(level);
+                rows.put(rows::key(b'v', &[]), rows::encode(&self.format_level));
+                Outcome::Done
+            }
+            Operation::Withdraw { client, holder } => self.withdraw(client, holder, rows),
             Operation::HasSubscription { client, filter } => {
                 let session = self.session_of(&client).map(|(_, session)| session);
                 Outcome::Known(session.is_some_and(|session| session.profile.subscriptions.contains_key(&filter)))
@@ -168,97 +178,9 @@ impl ShardState {
         (session.profile.owner == owner && session.profile.holder.is_some()).then_some((id, session))
     }
 
-    fn claim(&mut self, claim: Claim, rows: &mut dyn Rows) -> Outcome {
-        if self.senders.get(&claim.node).is_some_and(|sender| Some(claim.epoch) <= sender.ended) {
-            return Outcome::Stale;
-        }
-        let now = self.header.time;
-        if let Some(id) = self.clients.get(&claim.client).copied() {
-            if self.sessions.get(&id).is_some_and(|session| session.is_expired(now)) {
-                self.remove_session(id, rows);
-            } else if let Some(session) = self.sessions.get(&id) {
-                let holder = holder(&claim);
-                if session.profile.principal != claim.principal {
-                    return Outcome::WrongPrincipal;
-                }
-                if session.profile.holder == Some(holder) {
-                    return Outcome::Claimed(claimed(session, self.missed(id)));
-                }
-                return self.take_over(id, claim, rows);
-            }
-        }
-        self.open(claim)
-    }
-
-    fn missed(&self, id: SessionId) -> u64 {
-        self.sessions.get(&id).map_or(0, |session| session.inbox.counters.missed)
-    }
-
-    /// Claims an existing session: resumes it if it is durable and Clean Start is 0, else replaces it.
-    fn take_over(&mut self, id: SessionId, claim: Claim, rows: &mut dyn Rows) -> Outcome {
-        let offline_since = self.sessions.get(&id).and_then(|session| session.profile.offline_since);
-        self.leave(id, rows);
-        let durable = self.sessions.get(&id).is_some_and(|session| session.profile.durable);
-        if claim.clean_start || !durable {
-            self.remove_session(id, rows);
-            return self.open(claim);
-        }
-        let owner = self.next_owner();
-        let Some(session) = self.sessions.get_mut(&id) else { return Outcome::Stale };
-        let profile = &mut session.profile;
-        profile.owner = owner;
-        profile.holder = Some(holder(&claim));
-        profile.present = true;
-        profile.expiry = claim.expiry;
-        profile.offline_since = None;
-        profile.will = claim.will;
-        profile.limits = claim.limits;
-        let answer = claimed(session, session.inbox.counters.missed);
-        session.inbox.counters.missed = 0;
-        self.dirty.profiles.insert(id);
-        self.dirty.counters.insert(id);
-        self.effects.push(Effect::Ready(id));
-        self.effects.extend(offline_since.map(|since| Effect::Returned(self.header.time.saturating_sub(since))));
-        Outcome::Claimed(answer)
-    }
-
-    /// Assigns the owner epoch of a claim.
-    fn next_owner(&mut self) -> OwnerEpoch {
-        let owner = self.header.last_owner.map_or(OwnerEpoch::FIRST, OwnerEpoch::next);
-        self.header.last_owner = Some(owner);
-        owner
-    }
-
-    /// Creates a session for the claim.
-    fn open(&mut self, claim: Claim) -> Outcome {
-        self.header.last_session += 1;
-        let (owner, id) = (self.next_owner(), self.header.last_session);
-        let session = Session::new(Profile {
-            holder: Some(holder(&claim)),
-            client: claim.client.clone(),
-            principal: claim.principal,
-            owner,
-            present: false,
-            durable: claim.expiry > 0,
-            expiry: claim.expiry,
-            offline_since: None,
-            will: claim.will,
-            limits: claim.limits,
-            subscriptions: BTreeMap::new(),
-            dup_below: InboxSeq::FIRST,
-            created_by: owner,
-        });
-        let answer = claimed(&session, 0);
-        self.clients.insert(claim.client, id);
-        self.sessions.insert(id, session);
-        self.dirty.profiles.insert(id);
-        self.effects.push(Effect::Ready(id));
-        Outcome::Claimed(answer)
-    }
-
     /// Takes the holder from the session, if it has one: the session is offline and its will delay begins. A will
     /// without delay is queued at once, even if another connection has claimed the session.
-    fn leave(&mut self, id: SessionId, rows: &mut dyn Rows) {
+    pub(super) fn leave(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let now = self.header.time;
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let profile = &mut session.profile;
@@ -285,7 +207,7 @@ impl ShardState {
         self.effects.push(Effect::Will(number));
     }
 
-    fn end(&mut self, end: &End, rows: &mut dyn Rows) -> Outcome {
+    pub(super) fn end(&mut self, end: &End, rows: &mut dyn Rows) -> Outcome {
         let Some((id, session)) = self.held(&end.client, end.owner) else { return Outcome::Stale };
         let profile = &mut session.profile;
         if end.drop_will {
@@ -455,20 +377,5 @@ pub(super) fn matched(filter: &str) -> Result<Option<Filter>, topic::Error> {
         Ok(filter) => Ok(Some(filter)),
         Err(topic::Error::Shared) => Ok(None),
         Err(error) => Err(error),
-    }
-}
-
-fn holder(claim: &Claim) -> Holder {
-    Holder { node: claim.node, epoch: claim.epoch, connection: claim.connection }
-}
-
-fn claimed(session: &Session, missed: u64) -> Claimed {
-    let profile = &session.profile;
-    Claimed {
-        owner: profile.owner,
-        present: profile.present,
-        durable: profile.durable,
-        filters: if profile.present { profile.subscriptions.keys().cloned().collect() } else { Vec::new() },
-        missed,
     }
 }

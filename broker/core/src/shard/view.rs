@@ -16,6 +16,11 @@ impl ShardState {
         self.header.time
     }
 
+    /// Returns the format level whose rules the shard follows.
+    pub fn format_level(&self) -> u32 {
+        self.format_level
+    }
+
     /// Returns the bytes that the exactly-once keys of wills or those of QoS 2 publishers are charged, whichever is more.
     pub fn key_bytes(&self) -> u64 {
         self.keys.bytes()
@@ -78,7 +83,12 @@ impl ShardState {
 
     /// Wills that wait to be published, by number.
     pub fn wills(&self) -> impl Iterator<Item = (u64, &Will)> {
-        self.wills.iter().map(|(number, will)| (*number, will))
+        self.wills_after(0)
+    }
+
+    /// Those of the [`wills`](Self::wills) whose number is above `number`. Numbers begin at 1.
+    pub fn wills_after(&self, number: u64) -> impl Iterator<Item = (u64, &Will)> {
+        self.wills.range(number + 1..).map(|(number, will)| (*number, will))
     }
 
     /// Returns the highest epoch of the node that has ended as far as this shard knows.

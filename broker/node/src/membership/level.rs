@@ -13,7 +13,7 @@ use super::Membership;
 use crate::network::Reports;
 
 /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 2;
+pub(super) const OWN: u32 = 3;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 

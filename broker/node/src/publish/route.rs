@@ -110,27 +110,13 @@ impl Router {
         let Some(shard) = self.shards.get(shard.index()) else { return };
         // QoS 0 needs no commit.
         if qos.min(message.qos) == QoS::AtMostOnce {
-            if !shard.tell(at_qos0(message, Qos0Receivers::All)) {
+            if !shard.tell(ToShard::qos0(message, Qos0Receivers::All)) {
                 self.observer.dropped_unreachable();
             }
             pending.matched += 1;
             return;
         }
         pending.shards.push(shard.enqueue(epoch, message.clone()));
-        // Served from the applied state.
-        shard.tell(at_qos0(message, Qos0Receivers::SubscribedAtQos0));
-    }
-}
-
-/// Returns the frame of a message that is not logged.
-fn at_qos0(message: &Publication, receivers: Qos0Receivers) -> ToShard {
-    ToShard::Qos0 {
-        topic: message.topic.clone(),
-        publisher: message.publisher.clone(),
-        retain: message.retain,
-        receivers,
-        expiry: message.expiry,
-        body: message.body.clone(),
     }
 }
 

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use covey_core::shard::{Once, Publication, Will};
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tracing::info;
 
 use super::message;
 use super::retained::RetainedMessages;
-use super::route::Router;
+use super::route::{PendingAck, Router};
 use crate::lease::Lease;
 
 /// Pause before a will is published again.
@@ -59,8 +60,9 @@ impl std::fmt::Debug for WillPublisher {
 
 impl WillPublisher {
     /// Publishes a will under this node's epoch, and again under later epochs until it succeeds. Receivers deduplicate
-    /// by `key`. A will that the rules no longer allow is discarded.
-    pub(crate) async fn publish(&self, key: Box<str>, mut will: Will) {
+    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when the first attempt
+    /// has stored and routed it.
+    pub(crate) async fn publish(&self, key: Box<str>, mut will: Will, routed: oneshot::Sender<()>) {
         let author = will.body.split_off(message::packet_len(&will.body));
         if let Ok(author) = postcard::from_bytes::<WillAuthor<'_>>(&author)
             && !(self.judge)(&author, &will)
@@ -68,20 +70,26 @@ impl WillPublisher {
             info!(user = author.username, client_id = author.client_id, "will discarded, the rules no longer allow it");
             return;
         }
+        let mut routed = Some(routed);
         loop {
             if let Some(epoch) = self.lease.epoch()
                 && self.lease.until_valid(epoch).await.is_ok()
-                && self.try_publish(&key, &will, epoch).await
+                && let Some(pending) = self.route(&key, &will, epoch).await
             {
-                return;
+                drop(routed.take());
+                if pending.outcome().await.is_some() {
+                    return;
+                }
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Publishes the will once. Returns `false` if the lease was lost or the outcome is unknown.
-    async fn try_publish(&self, key: &str, will: &Will, epoch: NodeEpoch) -> bool {
-        let Some(message) = message::decode(&will.body, will.qos, will.retain, None) else { return true };
+    /// Stores the will if it is retained, and routes it. Returns `None` if the lease was lost.
+    async fn route(&self, key: &str, will: &Will, epoch: NodeEpoch) -> Option<PendingAck> {
+        let Some(message) = message::decode(&will.body, will.qos, will.retain, None) else {
+            return Some(PendingAck::default());
+        };
         let mut publication = Publication {
             topic: will.topic.clone(),
             qos: will.qos,
@@ -94,15 +102,10 @@ impl WillPublisher {
             body: will.body.clone(),
         };
         if will.retain {
-            match self.retained.store(epoch, &publication, message.payload.is_empty()).await {
-                Ok((index, _)) => publication.retained_index = Some(index),
-                Err(_) => return false,
-            }
+            let (index, _) = self.retained.store(epoch, &publication, message.payload.is_empty()).await.ok()?;
+            publication.retained_index = Some(index);
         }
-        match self.router.route(&publication, epoch) {
-            Ok(pending) => pending.outcome().await.is_some(),
-            Err(_) => false,
-        }
+        self.router.route(&publication, epoch).ok()
     }
 }
 

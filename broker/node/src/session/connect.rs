@@ -40,14 +40,18 @@ impl Sessions for NodeSessions {
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<NodeSession>, ReasonCode> {
         let context = &self.0;
         let Some(epoch) = context.lease.valid_epoch() else { return Err(ReasonCode::ServerUnavailable) };
-        let connection = ConnectionId::new(context.connections.fetch_add(1, Ordering::Relaxed));
-        let claimed = match self.claim(self.claim_of(&request, epoch, connection)).await {
+        let (connection, outcome) = self.claim(&request, epoch).await;
+        let claimed = match outcome {
             Some(Outcome::Claimed(claimed)) => claimed,
             Some(Outcome::WrongPrincipal) => {
                 info!(client_id = %request.client_id, user = %request.principal, "refused: the session belongs to another user");
                 return Err(ReasonCode::ClientIdentifierNotValid);
             }
-            Some(_) | None => {
+            Some(_) => {
+                debug!(client_id = %request.client_id, "refused: the claim was overtaken, or the node's epoch has ended");
+                return Err(ReasonCode::ServerUnavailable);
+            }
+            None => {
                 debug!(client_id = %request.client_id, "refused: the session's shard did not answer in time");
                 return Err(ReasonCode::ServerUnavailable);
             }
@@ -77,39 +81,40 @@ impl NodeSessions {
         self.0.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
     }
 
-    /// Commits a claim. Returns `None` if the shard did not answer in time; a claim that is committed later is ended
-    /// at once.
-    async fn claim(&self, claim: Claim) -> Option<Outcome> {
-        let client = claim.client.clone();
-        let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
-        let shard = self.0.shard_client_of(&client).clone();
-        let mut answer = shard.call_until(Operation::Claim(claim), Some(until));
-        tokio::select! {
-            outcome = &mut answer => outcome.ok(),
-            () = tokio::time::sleep_until(until) => {
-                self.0.tasks.spawn("late claim", async move {
-                    if let Ok(Outcome::Claimed(claimed)) = answer.await {
-                        let end = End { client, owner: claimed.owner, expiry: None, drop_will: true };
-                        drop(shard.call(Operation::End(end)));
-                    }
-                });
-                None
-            }
-        }
-    }
-
-    fn claim_of(&self, request: &ConnectRequest, epoch: NodeEpoch, connection: ConnectionId) -> Claim {
-        Claim {
-            client: request.client_id.as_str().into(),
+    /// Commits a claim, and returns its connection and its outcome. That is `None` if the shard did not answer in time; a
+    /// claim that is committed nevertheless is ended.
+    async fn claim(&self, request: &ConnectRequest, epoch: NodeEpoch) -> (ConnectionId, Option<Outcome>) {
+        let client: Box<str> = request.client_id.as_str().into();
+        let will = request.will.as_ref().map(|will| will_of(will, request));
+        let claim = |connection| Claim {
+            client: client.clone(),
             principal: request.principal.as_ref().into(),
             node: self.0.node,
             epoch,
             connection,
             clean_start: request.clean_start,
             expiry: whole_seconds(request.expiry),
-            will: request.will.as_ref().map(|will| will_of(will, request)),
+            will,
             limits: self.0.limits(),
+        };
+        let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
+        let shard = self.0.shard_client_of(&client).clone();
+        let (holder, mut answer) = shard.claim(claim, &self.0.connections, until);
+        if let Ok(outcome) = tokio::time::timeout_at(until, &mut answer).await {
+            // It fails before `until` only with the epoch, whose end takes all its claims back.
+            return (holder.connection, outcome.ok());
         }
+        self.0.tasks.spawn("late claim", async move {
+            match answer.await {
+                Ok(Outcome::Claimed(claimed)) => {
+                    let end = End { client, owner: claimed.owner, expiry: None, drop_will: true };
+                    drop(shard.call(Operation::End(end)));
+                }
+                Ok(_) => {}
+                Err(_) => shard.withdraw(client, holder),
+            }
+        });
+        (holder.connection, None)
     }
 
     /// Registers a session whose claim is committed and returns it for the connection.

@@ -5,10 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use covey_core::shard::{Enqueue, Operation, Outcome, Publication, SenderSeq, ShareId};
-use covey_types::{InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
+use covey_core::shard::{
+    Claim, Enqueue, Holder, ORDERED_CLAIMS, Operation, Outcome, Publication, Qos0Receivers, SenderSeq, ShareId,
+};
+use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -20,6 +23,7 @@ use super::link::Link;
 use super::members::Members;
 use super::wire::{Acknowledgement, FromShard, HeldSession, SharedDelivery, ToShard};
 use crate::channel::reply;
+use crate::membership::FormatLevel;
 
 /// Timeout of a connection attempt to the leader, and interval of the check for a stalled link.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,6 +56,8 @@ pub(crate) struct ShardClient {
     shard: ShardId,
     /// This node.
     node: NodeId,
+    /// Which frames all members read.
+    format_level: FormatLevel,
     /// What is sent, or waits for an answer.
     state: Mutex<State>,
 }
@@ -106,8 +112,8 @@ struct Call {
 }
 
 impl ShardClient {
-    pub(crate) fn new(shard: ShardId, node: NodeId) -> Arc<Self> {
-        Arc::new(Self { shard, node, state: Mutex::default() })
+    pub(crate) fn new(shard: ShardId, node: NodeId, format_level: FormatLevel) -> Arc<Self> {
+        Arc::new(Self { shard, node, format_level, state: Mutex::default() })
     }
 
     /// Starts an epoch: numbers begin at 1 and operations of the former epoch are dropped. `None` ends the present
@@ -131,7 +137,12 @@ impl ShardClient {
         let floor = state.enqueues.first_key_value().map_or(number, |(lowest, _)| *lowest);
         let enqueue = Enqueue { sender: SenderSeq { node: self.node, epoch, number, floor }, publication };
         state.waiting.get_or_insert_with(Instant::now);
-        state.send(|| ToShard::Enqueue(enqueue.clone()));
+        if self.format_level.is_at_least(3) {
+            state.send(|| ToShard::Publish(enqueue.clone()));
+        } else {
+            state.send(|| ToShard::Enqueue(enqueue.clone()));
+            state.send(|| ToShard::qos0(&enqueue.publication, Qos0Receivers::SubscribedAtQos0));
+        }
         state.enqueues.insert(number, (enqueue, answer));
         receiver
     }
@@ -139,13 +150,27 @@ impl ShardClient {
     /// Sends an operation, and resends it to every new leader until it has an answer. The receiver resolves to an
     /// error if the epoch ends before.
     pub(crate) fn call(&self, operation: Operation) -> oneshot::Receiver<Outcome> {
-        self.call_until(operation, None)
+        self.state.lock().call(operation, None)
     }
 
-    /// As [`call`](Self::call), but does not send to a leader that attaches after `until`: the client may have
-    /// connected elsewhere by then.
-    pub(crate) fn call_until(&self, operation: Operation, until: Option<Instant>) -> oneshot::Receiver<Outcome> {
-        self.state.lock().call(operation, until)
+    /// Gives a claim the next of `connections` and sends it, both under one lock: the shard refuses a claim below the last one.
+    /// It is not sent to a leader that attaches after `until`, since the client may have connected elsewhere by then.
+    pub(crate) fn claim(
+        &self,
+        claim: impl FnOnce(ConnectionId) -> Claim,
+        connections: &AtomicU64,
+        until: Instant,
+    ) -> (Holder, oneshot::Receiver<Outcome>) {
+        let mut state = self.state.lock();
+        let claim = claim(ConnectionId::new(connections.fetch_add(1, Ordering::Relaxed)));
+        (claim.holder(), state.call(Operation::Claim(claim), Some(until)))
+    }
+
+    /// Takes back a claim whose outcome is unknown. Otherwise its session could count as connected until the epoch ends.
+    pub(crate) fn withdraw(&self, client: Box<str>, holder: Holder) {
+        if self.format_level.is_at_least(ORDERED_CLAIMS) {
+            drop(self.call(Operation::Withdraw { client, holder }));
+        }
     }
 
     /// Sends without retry (QoS 0, coalesced acknowledgements). Returns `false` if no leader is connected and the

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use covey_codec::QoS;
-use covey_core::shard::{Enqueue, Operation, Outcome, Qos0Receivers, ShareId};
+use covey_core::shard::{Enqueue, Operation, Outcome, Publication, Qos0Receivers, ShareId};
 use covey_types::{InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +44,23 @@ pub(crate) enum ToShard {
     /// The connection takes no more messages of the share; those that it has not acknowledged go to other members. Sent
     /// once: a later leader does not know the member.
     CloseMember { share: Box<str>, client: Box<str>, owner: OwnerEpoch },
+    /// An [`Enqueue`](Self::Enqueue) that is sent for the first time: the leader also hands the message to those that have
+    /// subscribed at QoS 0. Below format level 3 that takes a frame [`Qos0`](Self::Qos0).
+    Publish(Enqueue),
+}
+
+impl ToShard {
+    /// Returns the frame of a message that is not logged.
+    pub(crate) fn qos0(message: &Publication, receivers: Qos0Receivers) -> Self {
+        Self::Qos0 {
+            topic: message.topic.clone(),
+            publisher: message.publisher.clone(),
+            retain: message.retain,
+            receivers,
+            expiry: message.expiry,
+            body: message.body.clone(),
+        }
+    }
 }
 
 /// A session of a shard that a connection of the node holds.

@@ -21,6 +21,8 @@ pub(crate) const PUBLISHERS: usize = 4;
 pub(crate) const FORMER_FILTER: &str = "former";
 /// Filter of the [`Role::Reader`].
 pub(crate) const EVERYTHING: &str = "#";
+/// Topic of the [`Role::Device`] and of its wills.
+const PRESENCE: &str = "will/device";
 /// Topics of each publisher. The messages of the first are retained.
 const TOPICS: usize = 3;
 /// Most incomplete publishes of a publisher.
@@ -38,6 +40,8 @@ pub(crate) enum Role {
     Visitor,
     /// Subscribes to the wills, which are retained, and replaces each one that it gets.
     Watcher,
+    /// Has a retained will, replaces it after each CONNACK, and then reads the topic. Each connection has a new session.
+    Device,
     /// Stays with one node and publishes what matches nothing, so that only the lease holds its acknowledgements back.
     Loner,
     /// Reads all retained messages at the end.
@@ -87,10 +91,6 @@ pub(crate) struct Client {
     deadline: Duration,
     /// Time of the last packet from a node.
     pub(crate) heard: Duration,
-    /// Whether a CONNECT since the last CONNACK was left without an answer for longer than a refusal takes.
-    has_open_claim: bool,
-    /// Time of the last CONNECT.
-    dialled: Duration,
     /// Oldest first.
     flights: Vec<Flight>,
     filters: BTreeSet<String>,
@@ -114,8 +114,6 @@ impl Client {
             wakes: now(),
             deadline: now(),
             heard: now(),
-            has_open_claim: false,
-            dialled: now(),
             flights: Vec::new(),
             filters: BTreeSet::new(),
             request: None,
@@ -178,6 +176,8 @@ impl Client {
             Role::Subscriber | Role::Visitor if may_request && pace.once_in(60) => {
                 self.toggle(format!("{}/{}", rand::random_range(0..PUBLISHERS), rand::random_range(0..TOPICS)));
             }
+            Role::Device if self.is_idle() && self.filters.is_empty() => self.toggle(PRESENCE.into()),
+            Role::Device if self.is_idle() && pace.once_in(50) => self.leave(rand::random()),
             Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish("unheard".into(), false),
             Role::Watcher if may_request && self.filters.is_empty() => self.toggle("will/+".into()),
             Role::Reader if may_request && self.filters.is_empty() => self.toggle(EVERYTHING.into()),
@@ -186,7 +186,7 @@ impl Client {
     }
 
     fn is_durable(&self) -> bool {
-        !matches!(self.role, Role::Visitor | Role::Reader)
+        !matches!(self.role, Role::Visitor | Role::Device | Role::Reader)
     }
 
     fn has_will(&self) -> bool {
@@ -203,16 +203,18 @@ impl Client {
 
     fn connect(&mut self, machines: &[Machine]) {
         let id = next_number();
-        self.dialled = now();
+        let is_device = self.role == Role::Device;
+        let will_topic = if is_device { PRESENCE.into() } else { format!("will/{id}") };
         let request = ConnectRequest {
             client_id: text(&format!("client-{}", self.number)),
             assigned: false,
             principal: "someone".into(),
             version: ProtocolVersion::V5,
             clean_start: !self.is_durable(),
-            expiry: if self.is_durable() { Duration::from_hours(1) } else { Duration::ZERO },
+            // The shard delivers only to the owner, so a device does not read the will that its own end has caused.
+            expiry: if self.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
             receive_maximum: if self.is_durable() { rand::random_range(2..20) } else { u16::MAX },
-            will: self.has_will().then(|| message(id, &format!("will/{id}"), QoS::ExactlyOnce, true)),
+            will: self.has_will().then(|| message(id, &will_topic, QoS::ExactlyOnce, true)),
             will_delay: Duration::ZERO,
             access_revision: Some(1),
         };
@@ -225,10 +227,6 @@ impl Client {
     /// Leaves the connection with all that it has not read. If it `stays_open`, its node does not notice.
     fn leave(&mut self, stays_open: bool) {
         let connection = self.connection.take().unwrap();
-        if self.session.is_none() {
-            record(Event::Contested { connection: connection.id });
-            self.has_open_claim |= now() > self.dialled + Duration::from_millis(2 * SLEEP_MS);
-        }
         if self.session.take().is_some() && stays_open {
             record(Event::Abandoned { connection: connection.id });
             self.abandoned.push(connection);
@@ -238,6 +236,7 @@ impl Client {
         }
         if !self.is_durable() {
             (self.filters, self.request, self.unreleased) = Default::default();
+            self.flights.drain(..).for_each(|flight| record(Event::GivenUp { message: flight.id }));
         }
     }
 
@@ -300,9 +299,6 @@ impl Client {
         let session =
             if self.is_durable() { SessionId::Durable(self.number) } else { SessionId::Transient(connection) };
         self.session = Some(session);
-        if std::mem::take(&mut self.has_open_claim) {
-            record(Event::Contested { connection });
-        }
         count(OPERATIONS);
         record(Event::Connected { session, connection, has_will: self.has_will(), present, filters });
         for flight in &self.flights {
@@ -315,6 +311,9 @@ impl Client {
         }
         if let Some(filter) = self.request.take() {
             self.toggle(filter);
+        }
+        if self.role == Role::Device {
+            self.publish(PRESENCE.into(), true);
         }
         if self.is_durable() {
             for former in &self.abandoned {

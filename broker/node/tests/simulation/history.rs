@@ -36,8 +36,6 @@ pub(crate) struct Received {
 pub(crate) enum Event {
     /// CONNACK, with the filters that the session has.
     Connected { session: SessionId, connection: ConnectionId, has_will: bool, present: bool, filters: Vec<String> },
-    /// Another CONNECT of the client may be under way at the same time as that of this connection.
-    Contested { connection: ConnectionId },
     /// The client has left a connection open and makes another one.
     Abandoned { connection: ConnectionId },
     /// One of the two sides has closed a connection.
@@ -48,6 +46,8 @@ pub(crate) enum Event {
     Published { message: MessageId, topic: String, retain: bool },
     /// A further PUBLISH of it, on a new connection.
     Repeated { message: MessageId, qos: QoS },
+    /// Its connection has ended without an answer, and it is not repeated.
+    GivenUp { message: MessageId },
     /// PUBACK or PUBREC.
     Acknowledged { message: MessageId },
     /// SUBSCRIBE or UNSUBSCRIBE. A session has one request at a time.

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod claims;
 mod lifetime;
 mod share;
 
@@ -381,6 +382,8 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         (1_u64..4, owner.clone(), 0_u64..4).prop_map(|(session, owner, sequence)| {
             Operation::DropExpired { session, owner, sequences: vec![InboxSeq::new(sequence)] }
         }),
+        Just(Operation::Upgrade { level: ORDERED_CLAIMS }),
+        (client.clone(), 1_u64..9).prop_map(|(client, connection)| claims::withdrawal(client, connection)),
         (client, owner).prop_map(|(client, owner)| Operation::WillDue { client: client.into(), owner }),
         (1_u64..3, 1_u64..3)
             .prop_map(|(node, epoch)| Operation::NodeDown { node: NodeId::new(node), epoch: NodeEpoch::new(epoch) }),

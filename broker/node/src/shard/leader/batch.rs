@@ -32,10 +32,10 @@ pub(super) enum Waiter {
     Call { link: LinkId, id: u64 },
     /// A `ToShard::Enqueue`.
     Enqueue { link: LinkId, number: u64 },
-    /// A SUBSCRIBE, whose outcome is sent when its routes are confirmed.
+    /// A SUBSCRIBE or UNSUBSCRIBE, whose outcome is sent when the routes of `filters` are confirmed.
     Subscribe { link: LinkId, id: u64, client: Box<str>, owner: OwnerEpoch, filters: Vec<Box<str>> },
-    /// A will that was published.
-    Will(u64),
+    /// A claim with a will, whose outcome is sent when the earlier wills of that topic are routed.
+    Claim { link: LinkId, id: u64, will_topic: Box<str> },
     /// A slice of retained messages, of which more are to be read.
     Retained(Box<Rest>),
 }

@@ -30,10 +30,16 @@ impl Leader {
                             .collect(),
                         _ => Vec::new(),
                     };
-                    term.routes.wait(Waiting { filters, answer: Some((link, id, outcome)), retained });
+                    term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
                 }
-                Waiter::Will(will) => {
-                    term.wills_begun.remove(&will);
+                Waiter::Claim { link, id, will_topic } => {
+                    // The effects of this entry may not have arrived yet.
+                    self.publish_wills(term);
+                    if let Some((link, answer)) =
+                        term.wills.hold(&will_topic, (link, FromShard::Answer { id, outcome }))
+                    {
+                        send(term, link, answer);
+                    }
                 }
                 Waiter::Retained(rest) => self.on_slice_committed(term, *rest, &outcome),
             }

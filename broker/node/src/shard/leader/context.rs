@@ -5,6 +5,7 @@ use std::time::Duration;
 use covey_core::meta::Command;
 use covey_core::shard::{Publication, Will};
 use futures::future::BoxFuture;
+use tokio::sync::oneshot;
 
 use crate::publish::Reading;
 
@@ -20,8 +21,8 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     /// Reads the next slice of retained messages; the second value is the reading of the rest, `None` if that was all.
     fn read_retained(&self, reading: Reading) -> BoxFuture<'static, (Vec<Publication>, Option<Reading>)>;
     /// Publishes a will, retrying; returns when every shard and peer that it matched has answered. Receivers deduplicate
-    /// by `key`.
-    fn publish_will(&self, key: Box<str>, will: Will) -> BoxFuture<'static, ()>;
+    /// by `key`. `routed` is dropped once the will is stored and on its way to them, or discarded.
+    fn publish_will(&self, key: Box<str>, will: Will, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()>;
     /// Asks the shard of the client's session whether it has the subscription; `None` if that is not known.
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>>;
     /// Counts a QoS 0 message that was dropped because the leader lags.

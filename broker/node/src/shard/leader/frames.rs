@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use covey_codec::topic::split_shared;
-use covey_core::shard::{Enqueue, Operation, Qos0Receivers, WantRetained};
+use covey_core::shard::{Claim, Enqueue, Operation, Publication, Qos0Receivers, WantRetained};
+use covey_types::{NodeEpoch, NodeId};
 
 use super::batch::Waiter;
 use super::routes::Waiting;
-use super::{Leader, Term, flush_acknowledgements, note_acknowledged, send, send_all};
+use super::{Leader, Term, drop_link, flush_acknowledgements, note_acknowledged, send, send_all};
 use crate::shard::link::LinkId;
 use crate::shard::wire::{Acknowledgement, FromShard, HeldSession, ToShard};
 
@@ -23,12 +24,8 @@ impl Leader {
     pub(super) fn on_frame(&self, term: &mut Term, link: LinkId, frame: ToShard) {
         match frame {
             ToShard::Attach { node, epoch, sessions, .. } => {
-                if let Some(state) = term.links.get_mut(&link) {
-                    state.node = Some((node, epoch));
-                }
-                send(term, link, FromShard::Attached);
-                for held in sessions {
-                    self.open(term, link, held);
+                if attach(term, link, node, epoch) {
+                    sessions.into_iter().for_each(|held| self.open(term, link, held));
                 }
             }
             ToShard::Open(held) => self.open(term, link, held),
@@ -39,9 +36,15 @@ impl Leader {
                 on_call(term, link, id, operation);
             }
             ToShard::Enqueue(enqueue) => on_enqueue(term, link, enqueue),
+            ToShard::Publish(enqueue) => {
+                let Publication { topic, publisher, retain, expiry, body, .. } = &enqueue.publication;
+                let (publisher, receivers) = (publisher.as_deref(), Qos0Receivers::SubscribedAtQos0);
+                self.on_qos0(term, &Qos0 { topic, publisher, retain: *retain, receivers, expiry: *expiry, body });
+                on_enqueue(term, link, enqueue);
+            }
             ToShard::Qos0 { topic, publisher, retain, receivers, expiry, body } => {
-                let message = Qos0 { topic, publisher, retain, receivers, expiry, body };
-                self.on_qos0(term, &message);
+                let publisher = publisher.as_deref();
+                self.on_qos0(term, &Qos0 { topic: &topic, publisher, retain, receivers, expiry, body: &body });
             }
             ToShard::Acknowledge { client, owner, sequences } => {
                 self.on_acknowledge(term, Acknowledgement { client, owner, sequences });
@@ -55,28 +58,32 @@ impl Leader {
 
     /// Delivers a message to sessions that match at QoS 0, and to one member of each share that does, from the applied
     /// state.
-    fn on_qos0(&self, term: &mut Term, message: &Qos0) {
+    fn on_qos0(&self, term: &mut Term, message: &Qos0<'_>) {
         let state = self.replica.state.lock();
         let mut output = Vec::new();
-        let publisher = message.publisher.as_deref();
-        state.qos0_matches(&message.topic, publisher, message.receivers, |id, retain_as_published, identifiers| {
-            let delivery = |client, owner, retain_as_published, identifiers| FromShard::Qos0 {
-                client,
-                owner,
-                retain: message.retain && retain_as_published,
-                identifiers,
-                expiry: message.expiry,
-                body: message.body.clone(),
-            };
-            if let Some(share) = state.share(id) {
-                let Some((link, client, owner, options)) = term.shares.next_taker(id, share) else { return };
-                let identifiers = options.identifier.into_iter().collect();
-                output.push((link, delivery(Box::from(&*client), owner, options.retain_as_published, identifiers)));
-            } else if let (Some((link, owner)), Some(session)) = (term.deliveries.link_of(id), state.session(id)) {
-                let client = session.profile.client.clone();
-                output.push((link, delivery(client, owner, retain_as_published, identifiers.to_vec())));
-            }
-        });
+        state.qos0_matches(
+            message.topic,
+            message.publisher,
+            message.receivers,
+            |id, retain_as_published, identifiers| {
+                let delivery = |client, owner, retain_as_published, identifiers| FromShard::Qos0 {
+                    client,
+                    owner,
+                    retain: message.retain && retain_as_published,
+                    identifiers,
+                    expiry: message.expiry,
+                    body: message.body.clone(),
+                };
+                if let Some(share) = state.share(id) {
+                    let Some((link, client, owner, options)) = term.shares.next_taker(id, share) else { return };
+                    let identifiers = options.identifier.into_iter().collect();
+                    output.push((link, delivery(Box::from(&*client), owner, options.retain_as_published, identifiers)));
+                } else if let (Some((link, owner)), Some(session)) = (term.deliveries.link_of(id), state.session(id)) {
+                    let client = session.profile.client.clone();
+                    output.push((link, delivery(client, owner, retain_as_published, identifiers.to_vec())));
+                }
+            },
+        );
         drop(state);
         send_all(term, output);
     }
@@ -93,17 +100,18 @@ impl Leader {
 
     /// Starts deliveries to a session's holder.
     fn open(&self, term: &mut Term, link: LinkId, held: HeldSession) {
+        let owner = held.owner;
         let (output, awaiting) = {
             let state = self.replica.state.lock();
-            let awaiting: Vec<Box<str>> = state.awaiting(&held.client, held.owner);
-            let (client, owner) = (held.client.clone(), held.owner);
+            let awaiting: Vec<Box<str>> = state.awaiting(&held.client, owner);
+            let client = held.client.clone();
             let waits: Vec<_> = awaiting.into_iter().map(|filter| (client.clone(), owner, filter)).collect();
             (term.deliveries.open(link, held, &state, &term.rows), waits)
         };
         // Retained messages that an earlier leader or connection did not deliver.
         if !awaiting.is_empty() {
             let filters = awaiting.iter().map(|(_, _, filter)| filter.clone()).collect();
-            term.routes.wait(Waiting { filters, answer: None, retained: awaiting });
+            term.routes.wait(Waiting { owner, filters, answer: None, retained: awaiting });
             self.advance(term);
         }
         note_acknowledged(term);
@@ -112,13 +120,26 @@ impl Leader {
 }
 
 /// Fields of [`ToShard::Qos0`].
-struct Qos0 {
-    topic: Box<str>,
-    publisher: Option<Box<str>>,
+struct Qos0<'a> {
+    topic: &'a str,
+    publisher: Option<&'a str>,
     retain: bool,
     receivers: Qos0Receivers,
     expiry: Option<u32>,
-    body: Bytes,
+    body: &'a Bytes,
+}
+
+/// Makes a link the only one of its node and epoch, and answers `Attach`. Returns `false` if the link is closed.
+fn attach(term: &mut Term, link: LinkId, node: NodeId, epoch: NodeEpoch) -> bool {
+    let Some(state) = term.links.get_mut(&link) else { return false };
+    state.node = Some((node, epoch));
+    // The node repeats on the new link what has no answer. A late frame of the former one could undo a later operation.
+    let former = term.links.iter().filter(|(other, state)| **other != link && state.node == Some((node, epoch)));
+    for former in former.map(|(other, _)| *other).collect::<Vec<_>>() {
+        drop_link(term, former);
+    }
+    send(term, link, FromShard::Attached);
+    true
 }
 
 /// Queues an operation for the log, with the receiver of its outcome.
@@ -129,6 +150,8 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             term.readings.end(client, *owner, again.map(|wanted| &wanted.filter));
         }
         Operation::Unsubscribe { client, owner, filters } => term.readings.end(client, *owner, filters),
+        // Acknowledgements of the former connection are committed before the session changes hands.
+        Operation::End(_) | Operation::Claim(_) => flush_acknowledgements(term),
         _ => {}
     }
     let waiter = match &operation {
@@ -139,6 +162,9 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             owner: *owner,
             filters: subscriptions.iter().map(|wanted| wanted.filter.clone()).collect(),
         },
+        Operation::Unsubscribe { client, owner, .. } => {
+            Waiter::Subscribe { link, id, client: client.clone(), owner: *owner, filters: Vec::new() }
+        }
         Operation::Join(join) => Waiter::Subscribe {
             link,
             id,
@@ -150,11 +176,7 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             term.shares.acknowledge(*share, client, sequences);
             Waiter::Call { link, id }
         }
-        Operation::End(_) | Operation::Claim(_) => {
-            // Acknowledgements of the former connection are committed before the session changes hands.
-            flush_acknowledgements(term);
-            Waiter::Call { link, id }
-        }
+        Operation::Claim(Claim { will: Some(will), .. }) => Waiter::Claim { link, id, will_topic: will.topic.clone() },
         _ => Waiter::Call { link, id },
     };
     term.batch.push(operation, waiter);

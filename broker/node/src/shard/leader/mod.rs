@@ -13,16 +13,15 @@ mod routes;
 mod sent;
 mod shares;
 mod timers;
+mod wills;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_core::shard::{Effect, Operation, Slot};
 use covey_raft::{Leadership, RaftGroups, RowReader};
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
-use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -37,6 +36,7 @@ use retained::Readings;
 use routes::Routes;
 use sent::Sent;
 use shares::Shares;
+use wills::{Progress, Wills};
 
 use super::link::{Inbound, LinkId};
 use super::wire::{FromShard, ToShard};
@@ -101,10 +101,8 @@ struct Term {
     routes: Routes,
     /// Reading of retained messages for new subscriptions.
     readings: Readings,
-    /// Publishes of wills in progress.
-    wills: FuturesUnordered<BoxFuture<'static, u64>>,
-    /// Numbers of the wills whose publishing has begun and whose removal is not applied.
-    wills_begun: BTreeSet<u64>,
+    /// Wills that are being published.
+    wills: Wills,
     /// When the first of the collected acknowledgements arrived; `None` if there are none.
     acknowledged_since: Option<tokio::time::Instant>,
 }
@@ -154,10 +152,7 @@ impl Leader {
                 completed = current.batch.next() => !self.on_completed(current, completed),
                 step = current.routes.next() => !self.on_step(current, step),
                 Some(slice) = current.readings.next() => { retained::on_slice_read(current, slice); false }
-                Some(will) = current.wills.next() => {
-                    current.batch.push(Operation::WillDone { will }, Waiter::Will(will));
-                    false
-                }
+                Some(progress) = current.wills.next() => { on_will(current, progress); false }
                 Some(answer) = current.audit.answer() => { audit::on_answer(current, answer); false }
                 _ = changes.changed() => { self.watch_nodes(current); false }
                 _ = tick.tick() => {
@@ -248,8 +243,7 @@ impl Leader {
             audit: Audit::new(),
             routes: Routes::new(self.shard, leadership.term, self.order, self.context.clone()),
             readings: Readings::default(),
-            wills: FuturesUnordered::new(),
-            wills_begun: BTreeSet::new(),
+            wills: Wills::default(),
             acknowledged_since: None,
         }
     }
@@ -272,6 +266,16 @@ impl Leader {
                 }
             }
         }
+    }
+}
+
+fn on_will(term: &mut Term, progress: Progress) {
+    match progress {
+        Progress::Routed { number, topic } => {
+            let answers = term.wills.on_routed(number, &topic);
+            send_all(term, answers);
+        }
+        Progress::Published(will) => term.batch.push(Operation::WillDone { will }, Waiter::None),
     }
 }
 

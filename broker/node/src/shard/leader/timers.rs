@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_core::shard::{Operation, Will};
+use covey_core::shard::{ORDERED_CLAIMS, Operation};
 use tracing::warn;
 
 use super::batch::Waiter;
@@ -16,29 +16,8 @@ const ENTRY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_KEY_BYTES: u64 = 16 << 20;
 
 impl Leader {
-    /// Publishes the queued wills whose publishing has not begun.
-    pub(super) fn publish_wills(&self, term: &mut Term) {
-        if !term.routes.is_serving() {
-            return;
-        }
-        let due: Vec<(u64, Will)> = {
-            let state = self.replica.state.lock();
-            let is_new = |number: &u64| !term.wills_begun.contains(number);
-            state.wills().filter(|(number, _)| is_new(number)).map(|(n, will)| (n, will.clone())).collect()
-        };
-        for (number, will) in due {
-            term.wills_begun.insert(number);
-            let key = format!("w:{}:{number}", self.shard).into_boxed_str();
-            let published = self.context.publish_will(key, will);
-            term.wills.push(Box::pin(async move {
-                published.await;
-                number
-            }));
-        }
-    }
-
     /// Proposes the end of expired sessions and the wills that are due; again each second until applied, which is
-    /// idempotent. Continues the search for expired messages, and bounds the exactly-once keys.
+    /// idempotent. Continues the search for expired messages, bounds the exactly-once keys, and raises the format level.
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
         let state = self.replica.state.lock();
@@ -51,6 +30,9 @@ impl Leader {
             let due =
                 if is_expired { Operation::Expire { client, owner } } else { Operation::WillDue { client, owner } };
             term.batch.push(due, Waiter::None);
+        }
+        if self.format_level.is_at_least(ORDERED_CLAIMS) && state.format_level() < ORDERED_CLAIMS {
+            term.batch.push(Operation::Upgrade { level: ORDERED_CLAIMS }, Waiter::None);
         }
         if self.format_level.is_at_least(2) && state.key_bytes() > MAX_KEY_BYTES {
             term.batch.push(Operation::ForgetKeys { keep_bytes: MAX_KEY_BYTES }, Waiter::None);

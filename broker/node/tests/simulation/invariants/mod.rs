@@ -10,7 +10,7 @@ mod session_kept;
 mod silent;
 mod wills;
 
-use crate::history::{Event, MessageId, Received, SessionId, count};
+use crate::history::{Event, Received, SessionId};
 
 /// The first violation of an invariant, as a sentence.
 type Verdict = Result<(), String>;
@@ -30,17 +30,6 @@ pub(crate) fn check(events: &[Event]) -> Vec<String> {
         ("wills", wills::check(events)),
     ];
     verdicts.into_iter().filter_map(|(name, verdict)| Some(format!("{name}: {}", verdict.err()?))).collect()
-}
-
-/// Returns whether a message is a will that a known fault may publish too often, and counts that. A claim that is repeated
-/// after another claim of its client is applied again (docs/sessions.md#wills).
-fn excuse_will(events: &[Event], message: MessageId) -> bool {
-    let is_excused =
-        events.iter().any(|event| matches!(event, Event::Contested { connection } if *connection == message));
-    if is_excused {
-        count("surplus wills (known fault)");
-    }
-    is_excused
 }
 
 /// Live messages that clients have passed to their applications, in order.

@@ -4,16 +4,13 @@ use std::collections::BTreeSet;
 
 use covey_codec::QoS;
 
-use super::{Verdict, excuse_will, taken};
+use super::{Verdict, taken};
 use crate::history::Event;
 
 pub(super) fn check(events: &[Event]) -> Verdict {
     let mut seen = BTreeSet::new();
     for (session, received) in taken(events) {
-        if received.qos == QoS::ExactlyOnce
-            && !seen.insert((session, received.message))
-            && !excuse_will(events, received.message)
-        {
+        if received.qos == QoS::ExactlyOnce && !seen.insert((session, received.message)) {
             return Err(format!("{session:?} got message {} twice", received.message));
         }
     }

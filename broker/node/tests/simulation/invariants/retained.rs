@@ -1,7 +1,8 @@
 //! A subscription gets the retained message that was acknowledged last before it, or a newer one. An older retained copy
 //! never follows a newer live one.
 //!
-//! A QoS 1 message that its publisher has repeated may be stored twice, and so after a newer one.
+//! A QoS 1 message that its publisher has repeated may be stored twice, and so after a newer one. One that it has
+//! given up may be stored late.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             Event::Published { message, topic, retain: true } => {
                 topics.insert(message, topic);
             }
-            Event::Repeated { message, qos: QoS::AtLeastOnce } => {
+            Event::Repeated { message, qos: QoS::AtLeastOnce } | Event::GivenUp { message } => {
                 repeated.insert(message);
             }
             Event::Acknowledged { message } => stored.extend(topics.get(message).map(|topic| (*topic, *message))),

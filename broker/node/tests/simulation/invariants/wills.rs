@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Verdict, excuse_will, taken};
+use super::{Verdict, taken};
 use crate::history::{Event, count};
 
 pub(super) fn check(events: &[Event]) -> Verdict {
@@ -17,10 +17,10 @@ pub(super) fn check(events: &[Event]) -> Verdict {
                 match (ended.contains(connection), published.contains(connection)) {
                     (true, true) => count("owed wills"),
                     (true, false) => return Err(format!("connection {connection} has ended without its will")),
-                    (false, true) if !excuse_will(events, *connection) => {
+                    (false, true) => {
                         return Err(format!("connection {connection} lives and its will was published"));
                     }
-                    (false, _) => {}
+                    (false, false) => {}
                 }
             }
             _ => {}

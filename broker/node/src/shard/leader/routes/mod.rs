@@ -25,9 +25,11 @@ use crate::state::MetaReplica;
 /// Filters with their highest QoS; `None` removes the route.
 type Changes = Vec<(Box<str>, Option<QoS>)>;
 
-/// A SUBSCRIBE or a resumed session that waits until its filters are confirmed.
+/// A SUBSCRIBE, an UNSUBSCRIBE or a resumed session that waits until its filters are confirmed.
 #[derive(Debug)]
 pub(super) struct Waiting {
+    /// Owner epoch of the connection.
+    pub(super) owner: OwnerEpoch,
     /// Filters that must be confirmed.
     pub(super) filters: Vec<Box<str>>,
     /// Answer to send then: link, call id and outcome.
@@ -226,7 +228,8 @@ impl Routes {
         }));
     }
 
-    /// Removes and returns what no longer waits.
+    /// Removes and returns what no longer waits, in order for each connection. A node repeats only what has no answer, so a
+    /// SUBSCRIBE that was overtaken would be applied again after the UNSUBSCRIBE behind it.
     pub(super) fn ready(&mut self, state: &ShardState) -> Vec<Waiting> {
         let confirmed = &self.confirmed;
         // A filter without subscription needs no route.
@@ -234,11 +237,16 @@ impl Routes {
             Some(wanted) => confirmed.get(filter).is_some_and(|qos| *qos >= wanted),
             None => true,
         };
-        let (ready, waiting) = std::mem::take(&mut self.waiting)
-            .into_iter()
-            .partition(|waiting| waiting.filters.iter().all(|filter| is_confirmed(filter)));
-        self.waiting = waiting;
-        ready
+        let mut blocked = BTreeSet::new();
+        let is_ready = |waiting: &mut Waiting| {
+            let is_ready =
+                !blocked.contains(&waiting.owner) && waiting.filters.iter().all(|filter| is_confirmed(filter));
+            if !is_ready {
+                blocked.insert(waiting.owner);
+            }
+            is_ready
+        };
+        self.waiting.extract_if(.., is_ready).collect()
     }
 }
 

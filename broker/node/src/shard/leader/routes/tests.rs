@@ -70,7 +70,7 @@ impl LeaderContext for Fake {
         Box::pin(std::future::pending())
     }
 
-    fn publish_will(&self, _key: Box<str>, _will: Will) -> BoxFuture<'static, ()> {
+    fn publish_will(&self, _key: Box<str>, _will: Will, _routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
 
@@ -139,7 +139,11 @@ impl Shard {
         let operation = Operation::Subscribe { client: "c".into(), owner: self.owner, subscriptions: vec![wanted] };
         apply(&mut self.state, operation);
         self.touched(filter);
-        self.routes.wait(Waiting { filters: vec![filter.into()], answer: None, retained: vec![] });
+        self.wait(self.owner, vec![filter.into()]);
+    }
+
+    fn wait(&mut self, owner: OwnerEpoch, filters: Vec<Box<str>>) {
+        self.routes.wait(Waiting { owner, filters, answer: None, retained: vec![] });
     }
 
     fn unsubscribe(&mut self, filter: &str) {
@@ -248,5 +252,20 @@ fn a_route_that_came_back_is_not_confirmed_by_the_question_of_before() {
     assert_eq!(shard.ready(), 0, "a node may still have the state without the route");
     shard.confirm();
     // The first SUBSCRIBE is answered together with the second one.
+    assert_eq!(shard.ready(), 2);
+}
+
+#[test]
+fn an_unsubscribe_is_not_answered_before_the_subscribe_of_its_connection() {
+    let world = World::new();
+    let mut shard = Shard::led(&world, 0);
+    shard.commit();
+    shard.confirm();
+    shard.subscribe("a");
+    shard.wait(shard.owner, vec![]);
+    shard.wait(shard.owner.next(), vec![]);
+    assert_eq!(shard.ready(), 1, "only that of the other connection");
+    shard.commit();
+    shard.confirm();
     assert_eq!(shard.ready(), 2);
 }

@@ -1,0 +1,137 @@
+//! Claims: a connection opens a session, resumes it or takes it over.
+//!
+//! Invariant from format level 3 on: a claim is applied at most once. A node sends its claims to a shard in the order of
+//! their connection ids, so one that is not above the last is a repetition, or was given up.
+
+use std::collections::BTreeMap;
+
+use covey_types::{InboxSeq, OwnerEpoch};
+
+use super::command::{Claim, Claimed, End, Outcome};
+use super::session::{Holder, Profile, Session, SessionId};
+use super::state::{Effect, ShardState};
+use crate::rows::{self, Rows};
+
+/// Format level from which a shard knows the last claim of each node, and [`Operation::Withdraw`](super::Operation::Withdraw).
+pub const ORDERED_CLAIMS: u32 = 3;
+
+impl ShardState {
+    /// Applies [`Operation::Claim`](super::Operation::Claim).
+    pub(super) fn claim(&mut self, claim: Claim, rows: &mut dyn Rows) -> Outcome {
+        if self.senders.get(&claim.node).is_some_and(|sender| Some(claim.epoch) <= sender.ended) {
+            return Outcome::Stale;
+        }
+        let is_new = self.note_claim(&claim, rows);
+        if let Some((id, session)) = self.session_of(&claim.client)
+            && session.is_expired(self.header.time)
+        {
+            self.remove_session(id, rows);
+        }
+        match self.session_of(&claim.client) {
+            Some((_, session)) if session.profile.principal != claim.principal => Outcome::WrongPrincipal,
+            Some((_, session)) if session.profile.holder == Some(claim.holder()) => {
+                Outcome::Claimed(claimed(session, session.inbox.counters.missed))
+            }
+            // It would take the session from a later connection, and with Clean Start remove its messages.
+            _ if !is_new => Outcome::Stale,
+            Some((id, _)) => self.take_over(id, claim, rows),
+            None => self.open(claim),
+        }
+    }
+
+    /// Records a claim as the last one of its node. Returns `false` if it is not above the last one.
+    fn note_claim(&mut self, claim: &Claim, rows: &mut dyn Rows) -> bool {
+        if self.format_level < ORDERED_CLAIMS {
+            return true;
+        }
+        let place = (claim.epoch, claim.connection);
+        let is_new = self.last_claims.get(&claim.node).is_none_or(|last| place > *last);
+        if is_new {
+            self.last_claims.insert(claim.node, place);
+            rows.put(rows::key(b'c', &[claim.node.get()]), rows::encode(&place));
+        }
+        is_new
+    }
+
+    /// Applies [`Operation::Withdraw`](super::Operation::Withdraw).
+    pub(super) fn withdraw(&mut self, client: Box<str>, holder: Holder, rows: &mut dyn Rows) -> Outcome {
+        let profile = self.session_of(&client).map(|(_, session)| &session.profile);
+        match profile.filter(|profile| profile.holder == Some(holder)).map(|profile| profile.owner) {
+            Some(owner) => self.end(&End { client, owner, expiry: None, drop_will: true }, rows),
+            None => Outcome::Stale,
+        }
+    }
+
+    /// Claims an existing session: resumes it if it is durable and Clean Start is 0, else replaces it.
+    fn take_over(&mut self, id: SessionId, claim: Claim, rows: &mut dyn Rows) -> Outcome {
+        let offline_since = self.sessions.get(&id).and_then(|session| session.profile.offline_since);
+        self.leave(id, rows);
+        let durable = self.sessions.get(&id).is_some_and(|session| session.profile.durable);
+        if claim.clean_start || !durable {
+            self.remove_session(id, rows);
+            return self.open(claim);
+        }
+        let owner = self.next_owner();
+        let Some(session) = self.sessions.get_mut(&id) else { return Outcome::Stale };
+        let profile = &mut session.profile;
+        profile.owner = owner;
+        profile.holder = Some(claim.holder());
+        profile.present = true;
+        profile.expiry = claim.expiry;
+        profile.offline_since = None;
+        profile.will = claim.will;
+        profile.limits = claim.limits;
+        let answer = claimed(session, session.inbox.counters.missed);
+        session.inbox.counters.missed = 0;
+        self.dirty.profiles.insert(id);
+        self.dirty.counters.insert(id);
+        self.effects.push(Effect::Ready(id));
+        self.effects.extend(offline_since.map(|since| Effect::Returned(self.header.time.saturating_sub(since))));
+        Outcome::Claimed(answer)
+    }
+
+    /// Assigns the owner epoch of a claim.
+    fn next_owner(&mut self) -> OwnerEpoch {
+        let owner = self.header.last_owner.map_or(OwnerEpoch::FIRST, OwnerEpoch::next);
+        self.header.last_owner = Some(owner);
+        owner
+    }
+
+    /// Creates a session for the claim.
+    fn open(&mut self, claim: Claim) -> Outcome {
+        self.header.last_session += 1;
+        let (owner, id) = (self.next_owner(), self.header.last_session);
+        let session = Session::new(Profile {
+            holder: Some(claim.holder()),
+            client: claim.client.clone(),
+            principal: claim.principal,
+            owner,
+            present: false,
+            durable: claim.expiry > 0,
+            expiry: claim.expiry,
+            offline_since: None,
+            will: claim.will,
+            limits: claim.limits,
+            subscriptions: BTreeMap::new(),
+            dup_below: InboxSeq::FIRST,
+            created_by: owner,
+        });
+        let answer = claimed(&session, 0);
+        self.clients.insert(claim.client, id);
+        self.sessions.insert(id, session);
+        self.dirty.profiles.insert(id);
+        self.effects.push(Effect::Ready(id));
+        Outcome::Claimed(answer)
+    }
+}
+
+fn claimed(session: &Session, missed: u64) -> Claimed {
+    let profile = &session.profile;
+    Claimed {
+        owner: profile.owner,
+        present: profile.present,
+        durable: profile.durable,
+        filters: if profile.present { profile.subscriptions.keys().cloned().collect() } else { Vec::new() },
+        missed,
+    }
+}

@@ -1,0 +1,73 @@
+//! Claims that are repeated or given up.
+
+use super::*;
+
+fn upgraded() -> Shard {
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level: ORDERED_CLAIMS });
+    shard
+}
+
+/// Returns a claim of client `c` with Clean Start and a will.
+fn clean_claim(node: u64, connection: u64) -> Operation {
+    let Operation::Claim(claim) = claim("c", 60, connection) else { unreachable!() };
+    let will = Will { topic: "w".into(), qos: QoS::AtLeastOnce, retain: false, delay: 0, body: Bytes::new() };
+    Operation::Claim(Claim { node: NodeId::new(node), clean_start: true, will: Some(will), ..claim })
+}
+
+pub(super) fn withdrawal(client: &str, connection: u64) -> Operation {
+    let Operation::Claim(claim) = claim(client, 60, connection) else { unreachable!() };
+    Operation::Withdraw { holder: claim.holder(), client: claim.client }
+}
+
+#[test]
+fn a_repeated_claim_takes_nothing_from_a_later_connection() {
+    let mut shard = upgraded();
+    let first = shard.apply(clean_claim(2, 7));
+    assert_eq!(shard.apply(clean_claim(2, 7)), first, "it still holds the session");
+    let later = shard.claim("c", 60, 1).owner;
+    shard.subscribe("c", later, "a", QoS::AtLeastOnce);
+    shard.publish("a");
+    shard.state = ShardState::restore(shard.rows.clone()).unwrap();
+    assert_eq!(shard.apply(clean_claim(2, 7)), Outcome::Stale);
+    assert_eq!((shard.queued("c").len(), shard.state.wills().count()), (1, 1));
+    assert_eq!(shard.state.session_of("c").unwrap().1.profile.owner, later);
+}
+
+#[test]
+fn a_repeated_claim_does_not_bring_back_a_session_that_has_ended() {
+    let mut shard = upgraded();
+    shard.apply(clean_claim(2, 7));
+    let owner = shard.claim("c", 60, 1).owner;
+    shard.apply(Operation::End(End { client: "c".into(), owner, expiry: Some(0), drop_will: true }));
+    assert_eq!(shard.apply(clean_claim(2, 7)), Outcome::Stale);
+    assert!(shard.state.session_of("c").is_none());
+}
+
+#[test]
+fn connections_count_anew_in_each_epoch() {
+    let mut shard = upgraded();
+    shard.claim("c", 60, 7);
+    let Operation::Claim(claim) = claim("c", 60, 1) else { unreachable!() };
+    let restarted = Claim { epoch: NodeEpoch::new(2), ..claim };
+    assert!(matches!(shard.apply(Operation::Claim(restarted)), Outcome::Claimed(_)));
+}
+
+/// Replicas of earlier versions apply the same entries, and cannot read the new rows.
+#[test]
+fn before_its_upgrade_a_shard_follows_the_former_rules() {
+    let mut shard = Shard::default();
+    shard.claim("c", 60, 2);
+    shard.claim("c", 60, 1);
+    assert!(shard.rows.keys().all(|key| !matches!(key[0], b'c' | b'v')));
+}
+
+#[test]
+fn a_withdrawn_claim_leaves_the_session_offline_and_no_will() {
+    let mut shard = upgraded();
+    shard.apply(clean_claim(1, 7));
+    assert_eq!(shard.apply(withdrawal("c", 6)), Outcome::Stale, "another connection holds the session");
+    assert_eq!(shard.apply(withdrawal("c", 7)), Outcome::Done);
+    let profile = &shard.state.session_of("c").unwrap().1.profile;
+    assert_eq!((profile.holder, &profile.will, shard.state.wills().count()), (None, &None, 0));
+}
