@@ -47,6 +47,13 @@ impl TryFrom<u8> for Qos0Receivers {
     }
 }
 
+impl Publication {
+    /// Returns the bytes that an inbox is charged for the message.
+    pub fn queued_bytes(&self) -> u64 {
+        (self.body.len() + self.topic.len() + SLOT_BYTES) as u64
+    }
+}
+
 impl ShardState {
     /// Applies [`Operation::Enqueue`](super::command::Operation::Enqueue).
     pub(super) fn enqueue(&mut self, enqueue: Enqueue, rows: &mut dyn Rows) -> Outcome {
@@ -135,12 +142,12 @@ impl ShardState {
 
     /// Appends the message to every matching inbox that has room; returns the number of those.
     fn store(&mut self, message: Publication, matches: BTreeMap<SessionId, Match>, rows: &mut dyn Rows) -> u32 {
-        let size = message.body.len() + message.topic.len() + SLOT_BYTES;
+        let size = message.queued_bytes();
         let body = self.header.last_body + 1;
         let mut accepted = 0;
         for (id, matched) in matches {
             let Some((inbox, limits)) = self.inbox_mut(id) else { continue };
-            if !inbox.has_room(limits, size as u64) {
+            if !inbox.has_room(limits, size) {
                 inbox.counters.missed += 1;
                 self.dirty.counters.insert(id);
                 continue;

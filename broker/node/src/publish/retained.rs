@@ -56,6 +56,16 @@ impl Reading {
     pub(crate) fn new(filter: Filter, client: &str, no_local: bool) -> Self {
         Self { filter, not_from: no_local.then(|| client.into()), as_of: None, after: None }
     }
+
+    /// Returns the reading that goes on behind this message.
+    pub(crate) fn behind(self, message: &Publication) -> Self {
+        Self { after: message.topic.parse().ok(), ..self }
+    }
+
+    /// Returns a new reading for the same subscription.
+    pub(crate) fn again(self) -> Self {
+        Self { as_of: None, after: None, ..self }
+    }
 }
 
 /// Access to the retained group.

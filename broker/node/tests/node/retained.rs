@@ -43,6 +43,49 @@ async fn a_subscription_gets_any_number_of_retained_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_durable_session_gets_more_retained_messages_than_its_queue_holds() {
+    let mut cluster = TestCluster::configured(1, |config| config.sessions.max_queued_messages = 100).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    let topic = |number: usize| format!("state/{}/{number}", number % 20);
+    let retained = |number| Message { retain: true, ..message(&topic(number), "on") };
+    join_all((0..400).map(|number| publisher.session.publish(retained(number), None))).await;
+    let mut subscriber = cluster.connect(0, "subscriber", 600).await;
+    let filters = (0..20).map(|part| filter(&format!("state/{part}/+")));
+    subscriber.session.subscribe(filters.chain([filter("live")]).collect()).await;
+    let mut next = delivery(&mut subscriber).await;
+    assert_eq!(publisher.session.publish(message("live", "now"), None).await, Published::Accepted, "there is room");
+    let mut topics = BTreeSet::new();
+    loop {
+        assert!(topics.insert(next.message.topic.to_string()), "it came twice");
+        subscriber.session.acknowledge(next.packet_id.unwrap());
+        if topics.len() == 401 {
+            return;
+        }
+        next = delivery(&mut subscriber).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_of_many_subscribes_at_once_gets_its_copy_3_8_4_4() {
+    let cluster = TestCluster::formed(1).await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    publisher.session.publish(Message { retain: true, ..message("state", "on") }, None).await;
+    for (kind, expiry) in [("durable", 600), ("transient", 0)] {
+        let mut subscriber = cluster.connect(0, kind, expiry).await;
+        join_all((0..50).map(|_| subscriber.session.subscribe(vec![filter("state")]))).await;
+        for _ in 0..50 {
+            let (payload, packet) = receive(&mut subscriber).await;
+            assert_eq!(payload, "on");
+            subscriber.session.acknowledge(packet);
+        }
+        publisher.session.publish(message("state", "live"), None).await;
+        assert_eq!(receive(&mut subscriber).await.0, "live", "{kind}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retained_message_expires_without_further_writes() {
     let cluster = TestCluster::formed(1).await;
     let publisher = cluster.connect(0, "publisher", 0).await;

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use tokio::time::Instant;
 
-use super::retained::Rest;
+use super::retained::{Rest, Size};
 use crate::clock;
 use crate::shard::link::LinkId;
 
@@ -36,8 +36,8 @@ pub(super) enum Waiter {
     Subscribe { link: LinkId, id: u64, client: Box<str>, owner: OwnerEpoch, filters: Vec<Box<str>> },
     /// A claim with a will, whose outcome is sent when the earlier wills of that topic are routed.
     Claim { link: LinkId, id: u64, will_topic: Box<str> },
-    /// A slice of retained messages, of which more are to be read.
-    Retained(Box<Rest>),
+    /// A slice of retained messages: its reading, and the room that it takes.
+    Retained(Box<Rest>, Size),
 }
 
 /// Result of one entry: its outcomes, or `None` if it was not committed or that is unknown.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use covey_core::shard::{Effect, Outcome, Subscribed};
+use covey_types::OwnerEpoch;
 
 use super::batch::{Completed, Waiter};
 use super::routes::{Step, Waiting};
@@ -21,15 +22,7 @@ impl Leader {
                 Waiter::Call { link, id } => send(term, link, FromShard::Answer { id, outcome }),
                 Waiter::Enqueue { link, number } => send(term, link, FromShard::Enqueued { number, outcome }),
                 Waiter::Subscribe { link, id, client, owner, filters } => {
-                    let retained = match &outcome {
-                        Outcome::Subscribed(granted) => filters
-                            .iter()
-                            .zip(granted)
-                            .filter(|(_, granted)| matches!(granted, Subscribed::Granted { awaits_retained: true, .. }))
-                            .map(|(filter, _)| (client.clone(), owner, filter.clone()))
-                            .collect(),
-                        _ => Vec::new(),
-                    };
+                    let retained = awaited(term, &client, owner, &filters, &outcome);
                     term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
                 }
                 Waiter::Claim { link, id, will_topic } => {
@@ -41,7 +34,7 @@ impl Leader {
                         send(term, link, answer);
                     }
                 }
-                Waiter::Retained(rest) => self.on_slice_committed(term, *rest, &outcome),
+                Waiter::Retained(rest, size) => self.on_slice_committed(term, *rest, size, &outcome),
             }
         }
         self.advance(term);
@@ -101,10 +94,14 @@ impl Leader {
                     Effect::Ready(id) => {
                         term.shares.touch(id);
                         output.extend(term.deliveries.pump(id, &state, &term.rows));
+                        if let Some(session) = state.session(id) {
+                            self.wake_readings(term, &session.profile.client, &state);
+                        }
                     }
                     Effect::Route(filter) => term.routes.touch(filter),
                     Effect::Lost { id, client, owner, holder } => {
                         term.deliveries.close(id, &client, owner);
+                        term.readings.close(&client, owner);
                         let links =
                             term.links.iter().filter(|(_, state)| state.node == Some((holder.node, holder.epoch)));
                         output
@@ -124,4 +121,27 @@ impl Leader {
         self.advance(term);
         send_all(term, output);
     }
+}
+
+/// Returns the subscriptions of a committed SUBSCRIBE that await retained messages. Those that were refused await none.
+fn awaited(
+    term: &mut Term,
+    client: &str,
+    owner: OwnerEpoch,
+    filters: &[Box<str>],
+    outcome: &Outcome,
+) -> Vec<(Box<str>, OwnerEpoch, Box<str>)> {
+    let Outcome::Subscribed(results) = outcome else {
+        term.readings.end(client, owner, filters);
+        return Vec::new();
+    };
+    let mut awaited = Vec::new();
+    for (filter, result) in filters.iter().zip(results) {
+        match result {
+            Subscribed::Granted { awaits_retained: true, .. } => awaited.push((client.into(), owner, filter.clone())),
+            Subscribed::Granted { .. } => {}
+            Subscribed::LimitReached => term.readings.end(client, owner, [filter]),
+        }
+    }
+    awaited
 }

@@ -1,7 +1,7 @@
 //! Frames of nodes.
 
 use bytes::Bytes;
-use covey_codec::topic::split_shared;
+use covey_codec::topic::{is_shared, split_shared};
 use covey_core::shard::{Claim, Enqueue, Operation, Publication, Qos0Receivers, WantRetained};
 use covey_types::{NodeEpoch, NodeId};
 
@@ -146,8 +146,10 @@ fn attach(term: &mut Term, link: LinkId, node: NodeId, epoch: NodeEpoch) -> bool
 fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
     match &operation {
         Operation::Subscribe { client, owner, subscriptions } => {
-            let again = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
-            term.readings.end(client, *owner, again.map(|wanted| &wanted.filter));
+            let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
+            for wanted in always.filter(|wanted| !is_shared(&wanted.filter)) {
+                term.readings.ask(client, *owner, &wanted.filter);
+            }
         }
         Operation::Unsubscribe { client, owner, filters } => term.readings.end(client, *owner, filters),
         // Acknowledgements of the former connection are committed before the session changes hands.

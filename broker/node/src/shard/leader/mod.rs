@@ -151,7 +151,7 @@ impl Leader {
                 Some(effects) = self.effects.recv() => { self.on_effects(current, effects); false }
                 completed = current.batch.next() => !self.on_completed(current, completed),
                 step = current.routes.next() => !self.on_step(current, step),
-                Some(slice) = current.readings.next() => { retained::on_slice_read(current, slice); false }
+                Some(slice) = current.readings.next() => { self.on_slice_read(current, slice); false }
                 Some(progress) = current.wills.next() => { on_will(current, progress); false }
                 Some(answer) = current.audit.answer() => { audit::on_answer(current, answer); false }
                 _ = changes.changed() => { self.watch_nodes(current); false }

@@ -1,12 +1,18 @@
 //! Retained messages for new subscriptions of durable sessions: read slice by slice, and committed in the session's inbox.
 //!
-//! Invariant: a subscription has at most one reading, and a slice is committed before the next one is read. An
-//! UNSUBSCRIBE, and a SUBSCRIBE that asks for the messages again, end the reading before they are in the log, so no slice of it
-//! comes after them.
+//! ```text
+//! SUBSCRIBE ─► route confirmed ─► read a slice ─► commit what fits ─► next slice, or the next SUBSCRIBE's pass
+//!                                   ▲    └─► nothing fits: parked ─┐
+//!                                   └──── the client acknowledges ─┘
+//! ```
+//!
+//! Invariants: a subscription has at most one reading, and a slice is committed before the next one is read. An UNSUBSCRIBE,
+//! and a SUBSCRIBE that asks for the messages again, end the reading before they are in the log, so no slice of it comes after
+//! them. Retained messages fill at most half of an inbox, so that neither they nor live messages are missed because of them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use covey_core::shard::{Operation, Outcome, Publication};
+use covey_core::shard::{Operation, Outcome, Publication, Session, ShardState};
 use covey_types::OwnerEpoch;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -15,6 +21,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::batch::Waiter;
 use super::{Leader, Term};
 use crate::publish::Reading;
+
+/// SUBSCRIBEs that may wait for the messages of one filter. Further ones get no copies of their own.
+const MAX_PASSES: u16 = 1000;
+/// Most parked readings of a session that go on at once. Each commit lets the next ones go on.
+const WOKEN_AT_ONCE: usize = 16;
 
 /// What is still to be read for a subscription.
 #[derive(Debug, Clone)]
@@ -34,13 +45,69 @@ pub(super) struct Rest {
 /// A slice that was read, and the reading of the rest.
 pub(super) type Slice = (Rest, Vec<Publication>, Option<Reading>);
 
+/// Room that messages take in an inbox.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    messages: usize,
+    bytes: u64,
+}
+
 /// Readings in progress.
 #[derive(Default)]
 pub(super) struct Readings {
-    /// Owner epoch of the reading of each subscription, by client id and filter. Dropping the guard ends the reading.
-    current: HashMap<(Box<str>, Box<str>), (OwnerEpoch, DropGuard)>,
+    /// Connections that await retained messages, by client id.
+    readers: HashMap<Box<str>, Reader>,
     /// Slices that are being read; `None` for a reading that has ended.
     reads: FuturesUnordered<BoxFuture<'static, Option<Slice>>>,
+}
+
+/// A connection that awaits retained messages.
+struct Reader {
+    owner: OwnerEpoch,
+    /// Its subscriptions that await them, by filter.
+    wanted: HashMap<Box<str>, Wanted>,
+    /// Readings that wait for room in the inbox, by filter.
+    parked: BTreeMap<Box<str>, Rest>,
+    /// Slices that are proposed and have no outcome yet.
+    proposed: Size,
+}
+
+#[derive(Default)]
+struct Wanted {
+    /// SUBSCRIBEs that still lack their copies ([MQTT-3.8.4-4]).
+    passes: u16,
+    /// Dropping it ends the reading; `None` until the route is confirmed.
+    reading: Option<DropGuard>,
+}
+
+impl Reader {
+    /// Returns whether the inbox stays within one `part`-th of its limits with `more`. An empty one takes any message.
+    fn has_room(&self, session: &Session, more: Size, part: u8) -> bool {
+        let (inbox, limits) = (&session.inbox, session.profile.limits);
+        let messages = inbox.len() + self.proposed.messages + more.messages;
+        let bytes = inbox.bytes() + self.proposed.bytes + more.bytes;
+        messages <= 1
+            || (messages <= limits.messages as usize / usize::from(part) && bytes <= limits.bytes / u64::from(part))
+    }
+
+    /// Returns the size of the first messages of a slice that fit into the inbox.
+    fn fitting(&self, session: &Session, slice: &[Publication]) -> Size {
+        let sums = slice.iter().scan(Size::default(), |sum, message| {
+            *sum = Size { messages: sum.messages + 1, bytes: sum.bytes + message.queued_bytes() };
+            Some(*sum)
+        });
+        sums.take_while(|sum| self.has_room(session, *sum, 2)).last().unwrap_or_default()
+    }
+
+    /// Counts a pass as complete. Returns whether another one is wanted.
+    fn end_pass(&mut self, filter: &str) -> bool {
+        let Some(wanted) = self.wanted.get_mut(filter).filter(|wanted| wanted.passes > 1) else {
+            self.wanted.remove(filter);
+            return false;
+        };
+        wanted.passes -= 1;
+        true
+    }
 }
 
 impl Readings {
@@ -63,39 +130,68 @@ impl Readings {
         }));
     }
 
-    /// Ends the readings for these filters of a session, unless a later connection than `owner` has begun them.
+    /// Returns the reader of a connection, which replaces that of an earlier one; `None` if a later one has the session.
+    fn reader(&mut self, client: &str, owner: OwnerEpoch) -> Option<&mut Reader> {
+        let new = || Reader { owner, wanted: HashMap::new(), parked: BTreeMap::new(), proposed: Size::default() };
+        let reader = self.readers.entry(client.into()).or_insert_with(new);
+        if reader.owner < owner {
+            *reader = new();
+        }
+        (reader.owner == owner).then_some(reader)
+    }
+
+    /// Notes a SUBSCRIBE that asks for the messages whether or not it is new. A reading in progress begins again after it.
+    pub(super) fn ask(&mut self, client: &str, owner: OwnerEpoch, filter: &str) {
+        let Some(reader) = self.reader(client, owner) else { return };
+        reader.parked.remove(filter);
+        let wanted = reader.wanted.entry(filter.into()).or_default();
+        *wanted = Wanted { passes: (wanted.passes + 1).min(MAX_PASSES), reading: None };
+    }
+
+    /// Ends the readings for these filters of a connection.
     pub(super) fn end<'a>(&mut self, client: &str, owner: OwnerEpoch, filters: impl IntoIterator<Item = &'a Box<str>>) {
-        if self.current.is_empty() {
-            return;
-        }
+        let Some(reader) = self.readers.get_mut(client).filter(|reader| reader.owner == owner) else { return };
         for filter in filters {
-            let key = (client.into(), filter.clone());
-            if self.current.get(&key).is_some_and(|(known, _)| *known <= owner) {
-                self.current.remove(&key);
-            }
+            reader.wanted.remove(filter);
+            reader.parked.remove(filter);
         }
+        if reader.wanted.is_empty() && reader.proposed == Size::default() {
+            self.readers.remove(client);
+        }
+    }
+
+    /// Ends all readings of a connection that has lost its session.
+    pub(super) fn close(&mut self, client: &str, owner: OwnerEpoch) {
+        if self.readers.get(client).is_some_and(|reader| reader.owner <= owner) {
+            self.readers.remove(client);
+        }
+    }
+
+    /// Returns the client ids of the connections with parked readings.
+    pub(super) fn parked(&self) -> Vec<Box<str>> {
+        self.readers.iter().filter(|(_, reader)| !reader.parked.is_empty()).map(|(client, _)| client.clone()).collect()
     }
 }
 
 impl Leader {
-    /// Begins to read for a subscription, unless that is in progress for this connection or a later one.
+    /// Begins to read for a subscription, unless that is in progress or its connection has lost the session.
     pub(super) fn begin_reading(&self, term: &mut Term, client: Box<str>, owner: OwnerEpoch, filter: Box<str>) {
-        let readings = &mut term.readings;
-        let key = (client.clone(), filter.clone());
-        let Ok(parsed) = filter.parse() else { return };
-        if readings.current.get(&key).is_some_and(|(known, _)| *known >= owner) {
+        let no_local = {
+            let state = self.replica.state.lock();
+            let profile = state.session_of(&client).map(|(_, session)| &session.profile);
+            let held = profile.filter(|profile| profile.owner == owner && profile.holder.is_some());
+            held.and_then(|profile| profile.subscriptions.get(&filter)).map(|options| options.no_local)
+        };
+        let (Some(no_local), Ok(parsed)) = (no_local, filter.parse()) else { return };
+        let Some(reader) = term.readings.reader(&client, owner) else { return };
+        let wanted = reader.wanted.entry(filter.clone()).or_default();
+        if wanted.reading.is_some() {
             return;
         }
         let ended = CancellationToken::new();
-        readings.current.insert(key, (owner, ended.clone().drop_guard()));
-        let reading = Reading::new(parsed, &client, self.is_no_local(&client, &filter));
+        wanted.reading = Some(ended.clone().drop_guard());
+        let reading = Reading::new(parsed, &client, no_local);
         self.read_slice(term, Rest { client, owner, filter, ended, reading });
-    }
-
-    fn is_no_local(&self, client: &str, filter: &str) -> bool {
-        let state = self.replica.state.lock();
-        let session = state.session_of(client).map(|(_, session)| session);
-        session.and_then(|session| session.profile.subscriptions.get(filter)).is_some_and(|options| options.no_local)
     }
 
     fn read_slice(&self, term: &mut Term, rest: Rest) {
@@ -103,34 +199,63 @@ impl Leader {
         term.readings.read(rest, slice);
     }
 
-    /// Reads the next slice after one was committed.
-    pub(super) fn on_slice_committed(&self, term: &mut Term, rest: Rest, outcome: &Outcome) {
-        if rest.ended.is_cancelled() {
+    /// Commits as much of a slice as fits into the inbox of the session. The rest is read again.
+    pub(super) fn on_slice_read(&self, term: &mut Term, (mut rest, mut messages, next): Slice) {
+        let Some(reader) = term.readings.readers.get_mut(&rest.client).filter(|_| !rest.ended.is_cancelled()) else {
             return;
-        }
-        if *outcome == Outcome::Known(true) {
-            self.read_slice(term, rest);
+        };
+        let size = self.replica.state.lock().session_of(&rest.client).map(|(_, one)| reader.fitting(one, &messages));
+        let Some(size) = size else { return };
+        let mut last = false;
+        if size.messages < messages.len() {
+            messages.truncate(size.messages);
+            let Some(taken) = messages.last() else {
+                reader.parked.insert(rest.filter.clone(), rest);
+                return;
+            };
+            rest.reading = next.unwrap_or(rest.reading).behind(taken);
+        } else if let Some(next) = next {
+            rest.reading = next;
+        } else if reader.end_pass(&rest.filter) {
+            rest.reading = rest.reading.again();
         } else {
+            last = true;
+        }
+        reader.proposed.messages += size.messages;
+        reader.proposed.bytes += size.bytes;
+        let (client, owner, filter) = (rest.client.clone(), rest.owner, rest.filter.clone());
+        let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
+        term.batch.push(operation, Waiter::Retained(Box::new(rest), size));
+    }
+
+    /// Reads the next slice after one was committed.
+    pub(super) fn on_slice_committed(&self, term: &mut Term, rest: Rest, size: Size, outcome: &Outcome) {
+        let reader = term.readings.readers.get_mut(&rest.client).filter(|reader| reader.owner == rest.owner);
+        let Some(Reader { proposed, .. }) = reader else { return };
+        proposed.messages = proposed.messages.saturating_sub(size.messages);
+        proposed.bytes = proposed.bytes.saturating_sub(size.bytes);
+        self.wake_readings(term, &rest.client, &self.replica.state.lock());
+        match (rest.ended.is_cancelled(), outcome) {
+            (false, Outcome::Known(true)) => self.read_slice(term, rest),
             // The subscription is gone, or another connection has taken the session.
-            term.readings.end(&rest.client, rest.owner, [&rest.filter]);
+            (false, _) => term.readings.end(&rest.client, rest.owner, [&rest.filter]),
+            (true, _) => term.readings.end(&rest.client, rest.owner, []),
         }
     }
-}
 
-/// Commits a slice in the inbox of the session.
-pub(super) fn on_slice_read(term: &mut Term, (rest, messages, next): Slice) {
-    if rest.ended.is_cancelled() {
-        return;
+    /// Lets parked readings of a session go on, once its inbox is no more than a quarter full.
+    pub(super) fn wake_readings(&self, term: &mut Term, client: &str, state: &ShardState) {
+        let Some(reader) = term.readings.readers.get_mut(client).filter(|reader| !reader.parked.is_empty()) else {
+            return;
+        };
+        let one = Size { messages: 1, bytes: 0 };
+        if state.session_of(client).is_some_and(|(_, session)| reader.has_room(session, one, 4)) {
+            let woken: Vec<_> = std::iter::from_fn(|| reader.parked.pop_first()).take(WOKEN_AT_ONCE).collect();
+            for (_, rest) in woken {
+                self.read_slice(term, rest);
+            }
+        }
     }
-    let (client, owner, filter) = (rest.client.clone(), rest.owner, rest.filter.clone());
-    let operation = Operation::DeliverRetained { client, owner, filter, messages, last: next.is_none() };
-    let waiter = if let Some(reading) = next {
-        Waiter::Retained(Box::new(Rest { reading, ..rest }))
-    } else {
-        term.readings.end(&rest.client, rest.owner, [&rest.filter]);
-        Waiter::None
-    };
-    term.batch.push(operation, waiter);
 }
 
 #[cfg(test)]
@@ -145,11 +270,13 @@ mod tests {
     async fn a_search_ends_with_its_reading() {
         let (mut readings, owner, filter) = (Readings::default(), OwnerEpoch::FIRST, Box::<str>::from("+/nothing"));
         let ended = CancellationToken::new();
-        readings.current.insert(("c".into(), filter.clone()), (owner, ended.clone().drop_guard()));
+        let wanted = Wanted { passes: 1, reading: Some(ended.clone().drop_guard()) };
+        readings.reader("c", owner).unwrap().wanted.insert(filter.clone(), wanted);
         let reading = Reading::new(filter.parse().unwrap(), "c", false);
         readings.read(Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading }, Box::pin(pending()));
         assert!(readings.next().now_or_never().is_none(), "it goes on");
         readings.end("c", owner, [&filter]);
         assert!(matches!(readings.next().now_or_never(), Some(None)));
+        assert!(readings.readers.is_empty());
     }
 }
