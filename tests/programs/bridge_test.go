@@ -7,8 +7,11 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
+
+	"covey/tests/programs/protocol"
 )
 
 // bridge is the configuration of a Mosquitto that connects to a broker like a client. As another user than root it
@@ -22,11 +25,13 @@ address localhost:%s
 remote_username %s
 remote_password %s
 bridge_protocol_version %s
-notifications false
+remote_clientid %s
+notification_topic %s/state
+restart_timeout 1
 try_private false
 cleansession false
-topic # out 1 out/ %s/out/
-topic # in 1 in/ %s/in/
+topic # out 2 out/ %s/out/
+topic # in 2 in/ %s/in/
 `
 
 // TestMosquittoBridge has a Mosquitto that passes on what its clients publish, and gets messages for them.
@@ -41,36 +46,78 @@ func TestMosquittoBridge(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := run{t, brokers, program, "mqtt", 5, "programs/" + t.Name(), t.Name()}
-			far := r.connect("far", 2, r.login())
-			far.subscribe(r.topic+"/out/#", 1)
 			version, scheme, _ := strings.Cut(name, "-")
+			b := bridged{run: r, far: r.connect("far", 2, r.login()), state: r.connect("state", 1, r.login())}
+			b.far.subscribe(r.topic+"/out/#", 2)
+			b.state.subscribe(r.topic+"/state", 1)
 			login := r.login()
-			login.URL, login.ID = r.startBridge(port+number, version, scheme), "near"
-			near, _ := program.link(t, r.id+"-near", login)
-			near.subscribe("in/#", 1)
-			message := r.message("to the cluster")
-			message.Topic = "out/1"
-			near.publish(message)
-			if topic := far.expect("to the cluster")[0].Topic; topic != r.topic+"/out/1" {
-				t.Errorf("arrived on %s", topic)
-			}
-			// The bridge has subscribed before it passed that message on.
-			message = r.message("from the cluster")
-			message.Topic = r.topic + "/in/1"
-			far.publish(message)
-			if topic := near.expect("from the cluster")[0].Topic; topic != "in/1" {
-				t.Errorf("arrived on %s", topic)
-			}
+			login.ID = "near"
+			login.URL, b.mosquitto = r.startBridge(port+number, version, scheme)
+			b.state.expect("1")
+			b.near, _ = program.link(t, r.id+"-near", login)
+			b.near.subscribe("in/#", 2)
+			b.passEachQoS()
+			b.retain()
+			b.loseSession(version == "mqttv311")
+			_ = b.mosquitto.Kill()
+			b.state.expect("0")
 		})
 	}
 }
 
-// startBridge starts Mosquitto for the time of the test and returns its address.
-func (r run) startBridge(port int, version, scheme string) string {
+// bridged is a Mosquitto with a client of its own (near), and two clients of the cluster. The bridge keeps "1" on the topic
+// that state watches, and leaves "0" as its will.
+type bridged struct {
+	run
+	mosquitto        *os.Process
+	near, far, state *link
+}
+
+func (b bridged) passEachQoS() {
+	// The bridge has subscribed before it passes on the first message.
+	for qos := range byte(3) {
+		b.near.publish(protocol.Message{Topic: "out/1", Payload: "to the cluster", QoS: qos})
+		if got := b.far.expect("to the cluster")[0]; got.Topic != b.topic+"/out/1" || got.QoS != qos {
+			b.Errorf("QoS %d arrived as %+v", qos, got)
+		}
+		b.far.publish(protocol.Message{Topic: b.topic + "/in/1", Payload: "from the cluster", QoS: qos})
+		if got := b.near.expect("from the cluster")[0]; got.Topic != "in/1" || got.QoS != qos {
+			b.Errorf("QoS %d arrived as %+v", qos, got)
+		}
+	}
+}
+
+func (b bridged) retain() {
+	b.near.publish(protocol.Message{Topic: "out/kept", Payload: "kept", QoS: 1, Retain: true})
+	b.far.expect("kept")
+	late := b.connect("late", 0, b.login())
+	late.subscribe(b.topic+"/out/kept", 1)
+	late.expect("kept")
+	late.disconnect()
+}
+
+// loseSession takes the session over while Mosquitto is stopped. It comes back by itself, to its queue if the session lasts.
+// In MQTT 5 the bridge asks for no session expiry.
+func (b bridged) loseSession(lasts bool) {
+	_ = b.mosquitto.Signal(syscall.SIGSTOP)
+	b.connect("bridge", 1, b.sleeper()).disconnect()
+	b.state.expect("0")
+	if lasts {
+		b.far.publish(protocol.Message{Topic: b.topic + "/in/1", Payload: "queued", QoS: 1})
+	}
+	_ = b.mosquitto.Signal(syscall.SIGCONT)
+	b.state.expect("1")
+	if lasts {
+		b.near.expect("queued")
+	}
+}
+
+// startBridge starts Mosquitto for the time of the test and returns its address and its process.
+func (r run) startBridge(port int, version, scheme string) (string, *os.Process) {
 	r.Helper()
 	_, remote, _ := strings.Cut(brokers.url(0, scheme), "localhost:")
 	user := brokers.Users[0]
-	text := fmt.Sprintf(bridge, port, r.id, remote, user.Username, user.Password, version, r.topic, r.topic)
+	text := fmt.Sprintf(bridge, port, r.id, remote, user.Username, user.Password, version, r.id+"-bridge", r.topic, r.topic, r.topic)
 	if scheme == "mqtts" {
 		text += "bridge_cafile " + brokers.authority + "\n"
 	}
@@ -90,9 +137,9 @@ func (r run) startBridge(port int, version, scheme string) string {
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
 		if conn, err := net.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", port)); err == nil {
 			conn.Close()
-			return fmt.Sprintf("mqtt://localhost:%d", port)
+			return fmt.Sprintf("mqtt://localhost:%d", port), mosquitto.Process
 		}
 	}
 	r.Fatalf("Mosquitto does not listen after %v", patience)
-	return ""
+	return "", nil
 }

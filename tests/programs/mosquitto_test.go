@@ -31,6 +31,11 @@ func TestMosquittoCommands(t *testing.T) {
 			c.fail("mosquitto_pub", 0, "Bad User Name or Password", "-P", "wrong", "-t", c.topic, "-m", "x")
 			c.fail("mosquitto_sub", 0, "All subscription requests were denied.", "-t", "secret", "-C", "1")
 		}},
+		{"qos0", func(c commands) {
+			subscriber := c.subscribe(0, "-t", c.topic, "-F", "message %q %p")
+			c.publish("-m", "once", "-q", "0")
+			subscriber.expect("0 once")
+		}},
 		{"qos1", func(c commands) { c.queue("1") }},
 		{"qos2", func(c commands) { c.queue("2") }},
 		{"retained", func(c commands) {

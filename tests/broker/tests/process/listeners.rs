@@ -27,10 +27,14 @@ use super::{folder, manifest, tls_secret};
 pub(super) const LISTENERS: [(&str, bool, bool); 4] =
     [("mqtt", false, false), ("mqtts", true, false), ("ws", false, true), ("wss", true, true)];
 
+static ONLY_TLS_1_2: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS12];
+
 /// An authority that clients trust.
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pub(super) client: Arc<ClientConfig>,
+    /// A client that has only TLS 1.2.
+    old_client: Arc<ClientConfig>,
 }
 
 impl Authority {
@@ -41,9 +45,12 @@ impl Authority {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(params.self_signed(&key)?.pem().as_bytes())?)?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let client = Arc::new(client.with_root_certificates(roots).with_no_client_auth());
-        Ok(Self { issuer: Issuer::new(params, key), client })
+        let client = |versions| -> Result<_> {
+            let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions)?;
+            Ok(Arc::new(client.with_root_certificates(roots.clone()).with_no_client_auth()))
+        };
+        let (client, old_client) = (client(rustls::DEFAULT_VERSIONS)?, client(ONLY_TLS_1_2)?);
+        Ok(Self { issuer: Issuer::new(params, key), client, old_client })
     }
 
     /// Returns the manifest of a Secret `prod-tls` with a new certificate for this host.
@@ -149,6 +156,8 @@ async fn clients_meet_over_every_transport_and_stay_when_the_certificate_is_repl
         assert_eq!(client.subscribe("news/#").await?, ReasonCode::GrantedQos1);
         clients.push(client);
     }
+    let old = tunnel(local.listener(0, 1), true, false, authority.old_client.clone()).await?;
+    Client::admitted(&old, &Options::nobody("tls-1.2")).await?.0.leave().await?;
     let large = "x".repeat(100_000);
     all_hear(&mut clients, &large).await?;
     // Gauges are sampled.

@@ -76,6 +76,15 @@ async fn an_unknown_protocol_level_is_told_return_code_1_3_1_2_2() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_of_mqtt_3_1_is_told_return_code_1() {
+    let bench = Bench::new();
+    let mut client = bench.socket(V311);
+    client.send_bytes(b"\x10\x0f\x00\x06MQIsdp\x03\x02\x00\x00\x00\x01c").await;
+    assert_eq!(client.connack().await.reason, ReasonCode::UnsupportedProtocolVersion);
+    client.expect_close().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn another_protocol_name_opens_no_session_3_1_2_1() {
     for name in ["mqtt", "MQTt"] {
         let bench = Bench::new();

@@ -25,7 +25,9 @@ impl Leader {
         match frame {
             ToShard::Attach { node, epoch, sessions, .. } => {
                 if attach(term, link, node, epoch) {
-                    sessions.into_iter().for_each(|held| self.open(term, link, held));
+                    for held in sessions {
+                        self.open(term, link, held);
+                    }
                 }
             }
             ToShard::Open(held) => self.open(term, link, held),
