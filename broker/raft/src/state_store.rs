@@ -13,12 +13,14 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_types::GroupId;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable as _};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::raft::{LogId, StoredMembership, decode, encode};
 use super::rows::{Change, Rows};
@@ -28,6 +30,10 @@ use super::types::StoreError;
 const APPLIED: &[u8] = &[0];
 /// First byte of the key of each row.
 const ROW: u8 = 1;
+/// Key in the catalog that is written only for the sake of a write. Those of groups have two bytes.
+const RELEASED: &[u8] = b"released";
+/// Longest wait for a memtable to be written. If that takes longer, its memory is freed later.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of rows from which a batch of an installed snapshot is complete.
 const INSTALL_BATCH: usize = 1 << 20;
 
@@ -208,10 +214,18 @@ impl GroupStore {
         Ok(View { rows: rows.clone(), snapshot: self.store.database.snapshot() })
     }
 
-    /// Has the database move the group's rows from memory to sorted files, in the background.
+    /// Has the database move the group's rows from memory to sorted files. Blocks for up to [`RELEASE_TIMEOUT`].
     pub(super) fn release_memory(&self) -> Result<(), StoreError> {
-        // fjall hides this method from its documentation, and by itself writes only a full memtable.
-        self.keyspace().rotate_memtable()?;
+        // fjall hides these methods from its documentation, and by itself writes only a full memtable.
+        let (rows, catalog, began) = (self.keyspace(), &self.store.catalog, Instant::now());
+        rows.rotate_memtable()?;
+        while rows.sealed_memtable_count() > 0 && began.elapsed() < RELEASE_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        // Older versions of the keyspace still refer to the memtable. fjall drops them at the first rotation of any keyspace
+        // after a further write.
+        catalog.insert(RELEASED, [])?;
+        catalog.rotate_memtable()?;
         Ok(())
     }
 

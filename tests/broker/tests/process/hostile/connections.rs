@@ -32,14 +32,25 @@ const ATTACKS: [Attack; 7] = [
 const INTERVAL: Duration = Duration::from_millis(6);
 /// Shortest attack. It takes much more memory than a broker may keep.
 const SHORTEST: Duration = Duration::from_secs(15);
-/// Bytes beyond 10 % that a broker may keep (docs/testing.md).
+/// Bytes beyond 10 % that a broker may keep in a short run, which has no time for [`use_fixed_buffers`].
 const MEMORY_SLACK: u64 = 8 << 20;
+/// Connections after which the Raft groups of all shards have gone through their queues once.
+const ORDINARY_CONNECTIONS: usize = 12_000;
 /// Time within which the broker closes each of these connections.
 const CLOSED_AFTER: Duration = Duration::from_secs(30);
 
 /// Returns the bytes that a process has allocated. Its code does not count: the kernel loads and drops that as it likes.
 fn resident(pid: u32) -> Result<u64> {
     memory(pid, "RssAnon:")
+}
+
+/// Connects ordinary clients, one after the other. openraft allocates about 1 MiB of ring buffers for each group at its start,
+/// and their pages become resident only with use.
+async fn use_fixed_buffers(address: &str) -> Result<()> {
+    for number in 0..ORDINARY_CONNECTIONS {
+        Client::admitted(address, &Options::nobody(&format!("ordinary-{number}"))).await?.0.leave().await?;
+    }
+    Ok(())
 }
 
 /// Starts attackers for this time, and returns them.
@@ -68,6 +79,11 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
     for address in &target.streams {
         Client::admitted(address, &Options::nobody("first")).await?.0.leave().await?;
     }
+    let is_long = time > SHORTEST;
+    if is_long {
+        // The calm time is long enough for the broker to release what these clients have left.
+        use_fixed_buffers(&local.address(0)).await?;
+    }
     let mut probe = Probe::start(local.address(0))?;
     sleep(time).await;
     let (calm, before) = (probe.p99()?, resident(pid)?);
@@ -83,11 +99,12 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
     );
     assert!(sockets >= count, "only {sockets} of {count} attackers have connected");
 
-    if time > SHORTEST {
+    if is_long {
         // A long run is for the figure after a minute.
         sleep(RETURNED_AFTER.saturating_sub(end.elapsed())).await;
     }
-    let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10 + MEMORY_SLACK);
+    let most = before + before / 10 + if is_long { 0 } else { MEMORY_SLACK };
+    let is_returned = async || resident(pid).ok().filter(|now| *now <= most);
     let returned =
         wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(end.elapsed()), is_returned).await;
     println!("{} KiB after {:?}", resident(pid)? >> 10, end.elapsed());
