@@ -15,6 +15,11 @@ pub struct LiveCopies {
 }
 
 impl LiveCopies {
+    /// Returns the number of topics.
+    pub(crate) fn len(&self) -> usize {
+        self.highest.len()
+    }
+
     /// Notes a live copy. Copies of several publishers may arrive in another order than the retained group stored them;
     /// the highest index stays. Returns whether it is a new highest one.
     pub fn note(&mut self, topic: &str, index: u64) -> bool {

@@ -140,6 +140,11 @@ impl Session {
         Self { profile, inbox: Inbox::default(), receiving: Receiving::default(), awaiting: Awaiting::new() }
     }
 
+    /// Returns the number of topics that are noted for its subscriptions that await retained messages.
+    pub fn live_copies(&self) -> usize {
+        self.awaiting.values().map(LiveCopies::len).sum()
+    }
+
     /// Returns whether the session is offline and its expiry has passed at shard time `now` (milliseconds).
     pub fn is_expired(&self, now: u64) -> bool {
         self.is_offline_for(self.profile.expiry, now)

@@ -100,20 +100,20 @@ impl NodeSessions {
         let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
         let shard = self.0.shard_client_of(&client).clone();
         let (holder, mut answer) = shard.claim(claim, &self.0.connections, until);
-        if let Ok(outcome) = tokio::time::timeout_at(until, &mut answer).await {
-            // It fails before `until` only with the epoch, whose end takes all its claims back.
-            return (holder.connection, outcome.ok());
+        let answered = tokio::time::timeout_at(until, &mut answer).await;
+        if let Ok(Ok(outcome)) = answered {
+            return (holder.connection, Some(outcome));
         }
-        self.0.tasks.spawn("late claim", async move {
-            match answer.await {
-                Ok(Outcome::Claimed(claimed)) => {
+        // At once, or the client's next attempt would make the will of this one due.
+        let is_withdrawn = shard.withdraw(client.clone(), holder);
+        if !is_withdrawn && answered.is_err() {
+            self.0.tasks.spawn("late claim", async move {
+                if let Ok(Outcome::Claimed(claimed)) = answer.await {
                     let end = End { client, owner: claimed.owner, expiry: None, drop_will: true };
                     drop(shard.call(Operation::End(end)));
                 }
-                Ok(_) => {}
-                Err(_) => shard.withdraw(client, holder),
-            }
-        });
+            });
+        }
         (holder.connection, None)
     }
 

@@ -167,10 +167,13 @@ impl ShardClient {
     }
 
     /// Takes back a claim whose outcome is unknown. Otherwise its session could count as connected until the epoch ends.
-    pub(crate) fn withdraw(&self, client: Box<str>, holder: Holder) {
-        if self.format_level.is_at_least(ORDERED_CLAIMS) {
+    /// Returns `false` if a member may be unable to apply that.
+    pub(crate) fn withdraw(&self, client: Box<str>, holder: Holder) -> bool {
+        let is_possible = self.format_level.is_at_least(ORDERED_CLAIMS);
+        if is_possible {
             drop(self.call(Operation::Withdraw { client, holder }));
         }
+        is_possible
     }
 
     /// Sends without retry (QoS 0, coalesced acknowledgements). Returns `false` if no leader is connected and the

@@ -1,6 +1,7 @@
 //! Retained messages for new subscriptions.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::QoS;
@@ -65,6 +66,23 @@ async fn a_durable_session_gets_more_retained_messages_than_its_queue_holds() {
         }
         next = delivery(&mut subscriber).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_messages_wait_for_a_client_only_until_many_live_ones_are_noted() {
+    let mut cluster = TestCluster::configured(1, |config| config.sessions.max_queued_messages = 4).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    let retain =
+        |topic: String, payload| publisher.session.publish(Message { retain: true, ..message(&topic, payload) }, None);
+    join_all((0..10).map(|number| retain(format!("state/{number}"), "on"))).await;
+    let mut subscriber = cluster.connect(0, "subscriber", 600).await;
+    subscriber.session.subscribe(vec![filter("state/#")]).await;
+    delivery(&mut subscriber).await;
+    join_all((0..1100).map(|number| retain(format!("state/gone/{number}"), ""))).await;
+    // Of the ten retained and 1,100 live messages the queue has taken four.
+    until("the reading has ended", || cluster.counts.missed.load(Ordering::Relaxed) == 1106).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

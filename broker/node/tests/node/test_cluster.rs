@@ -60,6 +60,7 @@ pub(crate) struct Counts {
     pub(crate) slow: AtomicU64,
     pub(crate) unrouted: AtomicU64,
     pub(crate) expired: AtomicU64,
+    pub(crate) missed: AtomicU64,
 }
 
 impl Observer for Counts {
@@ -73,7 +74,9 @@ impl Observer for Counts {
         self.slow.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn missed(&self, _count: u64) {}
+    fn missed(&self, count: u64) {
+        self.missed.fetch_add(count, Ordering::Relaxed);
+    }
 
     fn expired(&self, count: u64) {
         self.expired.fetch_add(count, Ordering::Relaxed);

@@ -95,7 +95,7 @@ impl Leader {
                         term.shares.touch(id);
                         output.extend(term.deliveries.pump(id, &state, &term.rows));
                         if let Some(session) = state.session(id) {
-                            self.wake_readings(term, &session.profile.client, &state);
+                            self.wake_readings(term, session);
                         }
                     }
                     Effect::Route(filter) => term.routes.touch(filter),

@@ -150,7 +150,7 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
         Operation::Subscribe { client, owner, subscriptions } => {
             let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
             for wanted in always.filter(|wanted| !is_shared(&wanted.filter)) {
-                term.readings.ask(client, *owner, &wanted.filter);
+                term.readings.ask(client, *owner, &wanted.filter, id);
             }
         }
         Operation::Unsubscribe { client, owner, filters } => term.readings.end(client, *owner, filters),
@@ -166,7 +166,7 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             owner: *owner,
             filters: subscriptions.iter().map(|wanted| wanted.filter.clone()).collect(),
         },
-        Operation::Unsubscribe { client, owner, .. } => {
+        Operation::Unsubscribe { client, owner, .. } | Operation::Leave { client, owner, .. } => {
             Waiter::Subscribe { link, id, client: client.clone(), owner: *owner, filters: Vec::new() }
         }
         Operation::Join(join) => Waiter::Subscribe {

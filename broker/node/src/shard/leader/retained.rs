@@ -8,9 +8,11 @@
 //!
 //! Invariants: a subscription has at most one reading, and a slice is committed before the next one is read. An UNSUBSCRIBE,
 //! and a SUBSCRIBE that asks for the messages again, end the reading before they are in the log, so no slice of it comes after
-//! them. Retained messages fill at most half of an inbox, so that neither they nor live messages are missed because of them.
+//! them. Retained messages fill at most half of an inbox, so that neither they nor live messages are missed because of them,
+//! unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use covey_core::shard::{Operation, Outcome, Publication, Session, ShardState};
 use covey_types::OwnerEpoch;
@@ -24,8 +26,11 @@ use crate::publish::Reading;
 
 /// SUBSCRIBEs that may wait for the messages of one filter. Further ones get no copies of their own.
 const MAX_PASSES: u16 = 1000;
-/// Most parked readings of a session that go on at once. Each commit lets the next ones go on.
-const WOKEN_AT_ONCE: usize = 16;
+/// Most readings of a session that were parked and are in progress again.
+const MAX_WOKEN: usize = 16;
+/// Topics with live copies above which readings no longer wait for room. The shard notes them until a reading is complete, in a
+/// row that it writes with each.
+const MAX_LIVE_COPIES: usize = 1000;
 
 /// What is still to be read for a subscription.
 #[derive(Debug, Clone)]
@@ -40,6 +45,9 @@ pub(super) struct Rest {
     ended: CancellationToken,
     /// The slices that are left.
     reading: Reading,
+    /// Counts towards [`MAX_WOKEN`]; `None` unless the reading was parked and is in progress again.
+    #[expect(dead_code, reason = "its reader counts the clones")]
+    woken: Option<Arc<()>>,
 }
 
 /// A slice that was read, and the reading of the rest.
@@ -66,8 +74,12 @@ struct Reader {
     owner: OwnerEpoch,
     /// Its subscriptions that await them, by filter.
     wanted: HashMap<Box<str>, Wanted>,
-    /// Readings that wait for room in the inbox, by filter.
-    parked: BTreeMap<Box<str>, Rest>,
+    /// Readings that wait for room in the inbox, by filter, each with the bytes of its next message.
+    parked: BTreeMap<Box<str>, (Rest, u64)>,
+    /// Each reading that was woken has a clone.
+    woken: Arc<()>,
+    /// Whether there are too many live copies to wait for room. What does not fit is then missed.
+    is_hurried: bool,
     /// Slices that are proposed and have no outcome yet.
     proposed: Size,
 }
@@ -76,6 +88,8 @@ struct Reader {
 struct Wanted {
     /// SUBSCRIBEs that still lack their copies ([MQTT-3.8.4-4]).
     passes: u16,
+    /// Id of the call with the last of them. Its node sends it again on a new link.
+    call: u64,
     /// Dropping it ends the reading; `None` until the route is confirmed.
     reading: Option<DropGuard>,
 }
@@ -86,7 +100,8 @@ impl Reader {
         let (inbox, limits) = (&session.inbox, session.profile.limits);
         let messages = inbox.len() + self.proposed.messages + more.messages;
         let bytes = inbox.bytes() + self.proposed.bytes + more.bytes;
-        messages <= 1
+        self.is_hurried
+            || messages <= 1
             || (messages <= limits.messages as usize / usize::from(part) && bytes <= limits.bytes / u64::from(part))
     }
 
@@ -97,6 +112,18 @@ impl Reader {
             Some(*sum)
         });
         sums.take_while(|sum| self.has_room(session, *sum, 2)).last().unwrap_or_default()
+    }
+
+    /// Returns a parked reading that may go on: the inbox is no more than a quarter full, and its next message fits.
+    fn wake(&mut self, session: &Session) -> Option<Rest> {
+        let (_, &(_, bytes)) = self.parked.first_key_value()?;
+        let has_room = self.has_room(session, Size { messages: 1, bytes: 0 }, 4)
+            && self.has_room(session, Size { messages: 1, bytes }, 2);
+        if !has_room || Arc::strong_count(&self.woken) > MAX_WOKEN {
+            return None;
+        }
+        let (_, (rest, _)) = self.parked.pop_first()?;
+        Some(Rest { woken: Some(self.woken.clone()), ..rest })
     }
 
     /// Counts a pass as complete. Returns whether another one is wanted.
@@ -132,7 +159,10 @@ impl Readings {
 
     /// Returns the reader of a connection, which replaces that of an earlier one; `None` if a later one has the session.
     fn reader(&mut self, client: &str, owner: OwnerEpoch) -> Option<&mut Reader> {
-        let new = || Reader { owner, wanted: HashMap::new(), parked: BTreeMap::new(), proposed: Size::default() };
+        let new = || {
+            let (wanted, parked, woken, is_hurried, proposed) = Default::default();
+            Reader { owner, wanted, parked, woken, is_hurried, proposed }
+        };
         let reader = self.readers.entry(client.into()).or_insert_with(new);
         if reader.owner < owner {
             *reader = new();
@@ -141,11 +171,12 @@ impl Readings {
     }
 
     /// Notes a SUBSCRIBE that asks for the messages whether or not it is new. A reading in progress begins again after it.
-    pub(super) fn ask(&mut self, client: &str, owner: OwnerEpoch, filter: &str) {
+    pub(super) fn ask(&mut self, client: &str, owner: OwnerEpoch, filter: &str, call: u64) {
         let Some(reader) = self.reader(client, owner) else { return };
         reader.parked.remove(filter);
         let wanted = reader.wanted.entry(filter.into()).or_default();
-        *wanted = Wanted { passes: (wanted.passes + 1).min(MAX_PASSES), reading: None };
+        let passes = (wanted.passes + u16::from(call > wanted.call)).min(MAX_PASSES);
+        *wanted = Wanted { passes, call: call.max(wanted.call), reading: None };
     }
 
     /// Ends the readings for these filters of a connection.
@@ -165,11 +196,6 @@ impl Readings {
         if self.readers.get(client).is_some_and(|reader| reader.owner <= owner) {
             self.readers.remove(client);
         }
-    }
-
-    /// Returns the client ids of the connections with parked readings.
-    pub(super) fn parked(&self) -> Vec<Box<str>> {
-        self.readers.iter().filter(|(_, reader)| !reader.parked.is_empty()).map(|(client, _)| client.clone()).collect()
     }
 }
 
@@ -191,7 +217,7 @@ impl Leader {
         let ended = CancellationToken::new();
         wanted.reading = Some(ended.clone().drop_guard());
         let reading = Reading::new(parsed, &client, no_local);
-        self.read_slice(term, Rest { client, owner, filter, ended, reading });
+        self.read_slice(term, Rest { client, owner, filter, ended, reading, woken: None });
     }
 
     fn read_slice(&self, term: &mut Term, rest: Rest) {
@@ -208,9 +234,9 @@ impl Leader {
         let Some(size) = size else { return };
         let mut last = false;
         if size.messages < messages.len() {
-            messages.truncate(size.messages);
+            let next_bytes = messages.drain(size.messages..).next().map_or(0, |next| next.queued_bytes());
             let Some(taken) = messages.last() else {
-                reader.parked.insert(rest.filter.clone(), rest);
+                reader.parked.insert(rest.filter.clone(), (Rest { woken: None, ..rest }, next_bytes));
                 return;
             };
             rest.reading = next.unwrap_or(rest.reading).behind(taken);
@@ -234,7 +260,9 @@ impl Leader {
         let Some(Reader { proposed, .. }) = reader else { return };
         proposed.messages = proposed.messages.saturating_sub(size.messages);
         proposed.bytes = proposed.bytes.saturating_sub(size.bytes);
-        self.wake_readings(term, &rest.client, &self.replica.state.lock());
+        if let Some((_, session)) = self.replica.state.lock().session_of(&rest.client) {
+            self.wake_readings(term, session);
+        }
         match (rest.ended.is_cancelled(), outcome) {
             (false, Outcome::Known(true)) => self.read_slice(term, rest),
             // The subscription is gone, or another connection has taken the session.
@@ -243,17 +271,24 @@ impl Leader {
         }
     }
 
-    /// Lets parked readings of a session go on, once its inbox is no more than a quarter full.
-    pub(super) fn wake_readings(&self, term: &mut Term, client: &str, state: &ShardState) {
-        let Some(reader) = term.readings.readers.get_mut(client).filter(|reader| !reader.parked.is_empty()) else {
-            return;
-        };
-        let one = Size { messages: 1, bytes: 0 };
-        if state.session_of(client).is_some_and(|(_, session)| reader.has_room(session, one, 4)) {
-            let woken: Vec<_> = std::iter::from_fn(|| reader.parked.pop_first()).take(WOKEN_AT_ONCE).collect();
-            for (_, rest) in woken {
-                self.read_slice(term, rest);
-            }
+    /// Lets parked readings of a session go on, as far as its inbox has room.
+    pub(super) fn wake_readings(&self, term: &mut Term, session: &Session) {
+        let client = &session.profile.client;
+        while let Some(rest) = term.readings.readers.get_mut(client).and_then(|reader| reader.wake(session)) {
+            self.read_slice(term, rest);
+        }
+    }
+
+    /// Looks at all parked readings, once a second: those that were woken may have ended before they could wake the next ones.
+    pub(super) fn watch_readings(&self, term: &mut Term, state: &ShardState) {
+        let mut sessions = Vec::new();
+        for (client, reader) in term.readings.readers.iter_mut().filter(|(_, reader)| !reader.parked.is_empty()) {
+            let Some((_, session)) = state.session_of(client) else { continue };
+            reader.is_hurried |= session.live_copies() > MAX_LIVE_COPIES;
+            sessions.push(session);
+        }
+        for session in sessions {
+            self.wake_readings(term, session);
         }
     }
 }
@@ -270,13 +305,25 @@ mod tests {
     async fn a_search_ends_with_its_reading() {
         let (mut readings, owner, filter) = (Readings::default(), OwnerEpoch::FIRST, Box::<str>::from("+/nothing"));
         let ended = CancellationToken::new();
-        let wanted = Wanted { passes: 1, reading: Some(ended.clone().drop_guard()) };
+        let wanted = Wanted { passes: 1, call: 1, reading: Some(ended.clone().drop_guard()) };
         readings.reader("c", owner).unwrap().wanted.insert(filter.clone(), wanted);
         let reading = Reading::new(filter.parse().unwrap(), "c", false);
-        readings.read(Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading }, Box::pin(pending()));
+        readings.read(
+            Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading, woken: None },
+            Box::pin(pending()),
+        );
         assert!(readings.next().now_or_never().is_none(), "it goes on");
         readings.end("c", owner, [&filter]);
         assert!(matches!(readings.next().now_or_never(), Some(None)));
         assert!(readings.readers.is_empty());
+    }
+
+    #[test]
+    fn a_subscribe_that_its_node_repeats_counts_once() {
+        let mut readings = Readings::default();
+        for call in [7, 8, 7, 8] {
+            readings.ask("c", OwnerEpoch::FIRST, "a", call);
+        }
+        assert_eq!(readings.readers["c"].wanted["a"].passes, 2);
     }
 }

@@ -42,10 +42,7 @@ impl Leader {
                 term.batch.push(operation, Waiter::None);
             }
         }
-        // Readings that were woken may have ended before they could wake the next ones.
-        for client in term.readings.parked() {
-            self.wake_readings(term, &client, &state);
-        }
+        self.watch_readings(term, &state);
         drop(state);
         self.publish_wills(term);
     }
