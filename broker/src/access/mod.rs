@@ -312,6 +312,11 @@ impl Access {
         self.inner.revision.subscribe()
     }
 
+    /// Makes all connections check their rights and their certificates again.
+    pub fn notify_connections(&self) {
+        self.inner.revision.send_modify(|_| {});
+    }
+
     fn current_revision(&self) -> u64 {
         *self.inner.revision.borrow()
     }

@@ -396,7 +396,9 @@ impl Broker {
             }
         }
         for certificate in ports.iter().filter_map(|port| port.certificate.clone()) {
-            process.spawn("certificate of a listener", certificate.follow(process.stop.clone()));
+            let access = access.clone();
+            let following = certificate.follow(process.stop.clone(), move || access.notify_connections());
+            process.spawn("certificate of a listener", following);
         }
         Ok(())
     }

@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use covey_contract::access::CertificateName;
 use parking_lot::Mutex;
 
+use crate::listener::certificate::ClientCertificate;
 use crate::rate::network;
 
 /// One address may take the places divided by this.
@@ -21,8 +21,8 @@ const SHARE: usize = 2;
 pub(crate) struct Arrival {
     /// Address of the client, as far as it is known.
     pub(crate) address: IpAddr,
-    /// Names in the certificate of the client, which was verified; empty without one.
-    pub(crate) certificate: Box<[CertificateName]>,
+    /// Certificate of the client, which was verified.
+    pub(crate) certificate: Option<Arc<ClientCertificate>>,
     /// Released when the client is admitted or gone.
     pub(crate) place: Place,
     /// Counts the client while it is connected.

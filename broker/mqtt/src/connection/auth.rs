@@ -22,6 +22,7 @@ use super::close::{Closed, Ending, Refusal, Rejected};
 use super::guard::{AuthRequest, AuthStep, Guard, Observer, Principal};
 use super::open::Connection;
 use super::wire::{Input, Output, Progress, progress};
+use crate::listener::certificate::ClientCertificate;
 use crate::rate::{Bucket, Rate};
 use crate::session::Sessions;
 
@@ -40,7 +41,7 @@ pub(super) struct Handshake<'a, IO> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> Handshake<'_, IO> {
-    /// Checks the client's credentials, and that it is not banned.
+    /// Checks the client's credentials, that its certificate is still accepted, and that it is not banned.
     pub(super) async fn authenticate<N: Sessions, G: Guard>(
         &mut self,
         connect: &mut Connect,
@@ -50,16 +51,21 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Handshake<'_, IO> {
         let (version, peer) = (connect.protocol_version, self.arrival.address);
         let (password, data) = (connect.password.take(), connect.properties.authentication_data.take());
         let username = connect.username.as_ref().map(MqttStr::as_str);
+        let certificate = self.arrival.certificate.as_deref();
         let (principal, last_data) = if let Some(method) = &connect.properties.authentication_method {
             let (data, username) = (data.as_deref().unwrap_or_default(), username.unwrap_or_default());
             let exchange = self.exchange(method, AuthRequest { method, data, username, client_id, peer }, context);
             let done = timeout(context.limits.connect_timeout, exchange).await;
             done.map_err(|_| Refusal::silent(Rejected::Timeout, "no auth in time"))??
         } else {
-            let certificate = &self.arrival.certificate;
-            let checked = context.guard.authenticate(username, password.as_deref(), client_id, peer, certificate).await;
+            let names = certificate.map(ClientCertificate::names).unwrap_or_default();
+            let checked = context.guard.authenticate(username, password.as_deref(), client_id, peer, &names).await;
             (checked.map_err(|code| Refusal::answered(code, version, "not authenticated"))?, None)
         };
+        // The files of the listener may have changed since the TLS handshake.
+        if let Some(refusal) = certificate.and_then(ClientCertificate::refusal) {
+            return Err(Refusal::answered(ReasonCode::NotAuthorized, version, refusal.to_owned()));
+        }
         // Afterwards, so that strangers do not learn who is banned.
         match context.guard.ban_of(principal.name(), client_id, peer) {
             Some(ban) => Err(Refusal::answered(ReasonCode::Banned, version, ban)),
@@ -127,8 +133,29 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Handshake<'_, IO> {
     }
 }
 
+/// What a connection keeps of its login. One box has both parts, so a client with a password pays for neither.
+pub(super) struct Login<E> {
+    /// `None` if CONNECT had no Authentication Method.
+    reauthentication: Option<Reauthentication<E>>,
+    certificate: Option<Arc<ClientCertificate>>,
+}
+
+impl<E> Login<E> {
+    /// Returns `None` if the client has neither an Authentication Method nor a certificate.
+    pub(super) fn of(connect: &Connect, arrival: &Arrival) -> Option<Box<Self>> {
+        let (reauthentication, certificate) = (Reauthentication::of(connect), arrival.certificate.clone());
+        (reauthentication.is_some() || certificate.is_some()).then(|| Box::new(Self { reauthentication, certificate }))
+    }
+
+    /// Ends the connection if the listener no longer accepts the client's certificate.
+    pub(super) fn check_certificate(&self) -> Result<(), Ending> {
+        let refusal = self.certificate.as_deref().and_then(ClientCertificate::refusal);
+        refusal.map_or(Ok(()), |why| Err(Ending::told(Closed::Certificate, ReasonCode::NotAuthorized, why.to_owned())))
+    }
+}
+
 /// State of a connection whose CONNECT had an Authentication Method.
-pub(super) struct Reauthentication<E> {
+struct Reauthentication<E> {
     method: MqttStr,
     /// The exchange that waits for the client's answer. Meanwhile the client keeps its rights (4.12.1).
     exchange: Option<E>,
@@ -137,9 +164,9 @@ pub(super) struct Reauthentication<E> {
 
 impl<E> Reauthentication<E> {
     /// Returns `None` if the CONNECT has no method.
-    pub(super) fn of(connect: &Connect) -> Option<Box<Self>> {
+    fn of(connect: &Connect) -> Option<Self> {
         let method = connect.properties.authentication_method.as_ref()?.detached();
-        Some(Box::new(Self { method, exchange: None, attempts: Bucket::full(REAUTHENTICATIONS, Instant::now()) }))
+        Some(Self { method, exchange: None, attempts: Bucket::full(REAUTHENTICATIONS, Instant::now()) })
     }
 
     /// Returns the exchange that the packet continues; `None` if it begins one.
@@ -165,7 +192,7 @@ impl<E> Reauthentication<E> {
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Handles a step of a re-authentication. A failure ends the connection ([MQTT-4.12.1-2]).
     pub(super) fn on_auth(&mut self, packet: &Auth) -> Result<(), Ending> {
-        let Some(state) = &mut self.reauthentication else {
+        let Some(state) = self.login.as_mut().and_then(|login| login.reauthentication.as_mut()) else {
             return Err(Ending::protocol_error("auth without an authentication method in connect (3.15)"));
         };
         let (exchange, method) = (state.take_exchange(packet)?, state.method.clone());

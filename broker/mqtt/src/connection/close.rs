@@ -51,6 +51,8 @@ reasons! {
         Auth = "auth",
         /// The user was deleted, or may no longer use the client id, or the token of the client has ended.
         Revoked = "revoked",
+        /// The listener no longer accepts the certificate of the client.
+        Certificate = "certificate",
         /// The client was banned.
         Banned = "banned",
         /// The node is stopping.

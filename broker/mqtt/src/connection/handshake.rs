@@ -15,7 +15,7 @@ use tracing::debug;
 use uuid::Uuid;
 
 use super::arrival::Arrival;
-use super::auth::{Handshake, Reauthentication};
+use super::auth::{Handshake, Login};
 use super::close::{Refusal, Rejected};
 use super::connack::{connack, response_information};
 use super::denials::WillHead;
@@ -240,7 +240,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         will,
         client_id,
         peer: handshake.arrival.address,
-        reauthentication: Reauthentication::of(connect),
+        login: Login::of(connect, handshake.arrival),
         version,
         principal,
         revision,

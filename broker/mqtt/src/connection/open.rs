@@ -21,7 +21,7 @@ use tracing::info;
 
 use super::Context;
 use super::aliases::{Aliases, SentAliases};
-use super::auth::Reauthentication;
+use super::auth::Login;
 use super::close::{Closed, Ending};
 use super::deliveries::Deliveries;
 use super::denials::{LOGGED_TOPIC, WillHead};
@@ -57,7 +57,7 @@ pub(super) struct Parts<N: Sessions, G: Guard> {
     pub(super) slot: Slot,
     pub(super) seat: Option<Seat>,
     pub(super) will: Option<Box<WillHead>>,
-    pub(super) reauthentication: Option<Box<Reauthentication<G::Exchange>>>,
+    pub(super) login: Option<Box<Login<G::Exchange>>>,
     pub(super) client_id: MqttStr,
     pub(super) peer: IpAddr,
     pub(super) version: ProtocolVersion,
@@ -143,8 +143,8 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     revision: watch::Receiver<u64>,
     /// Counts the client towards `max_connections`.
     _slot: Slot,
-    /// `None` if CONNECT had no Authentication Method.
-    pub(super) reauthentication: Option<Box<Reauthentication<G::Exchange>>>,
+    /// `None` if the client has neither an Authentication Method nor a certificate.
+    pub(super) login: Option<Box<Login<G::Exchange>>>,
 }
 
 /// What ended a wait of the loop.
@@ -155,7 +155,7 @@ enum Wake {
     Event(Option<Event>),
     /// A reply is ready.
     Reply(Reply),
-    /// The access rules or the bans changed.
+    /// The access rules or the bans changed, or a listener refuses certificates that it has accepted.
     Rules,
     /// The drain asks this connection to end.
     Leave,
@@ -193,7 +193,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             will: parts.will,
             revision: parts.revision,
             _slot: parts.slot,
-            reauthentication: parts.reauthentication,
+            login: parts.login,
         })
     }
 
@@ -398,8 +398,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    /// Refreshes the principal and its subscriptions under the new rules, unless the client is banned.
+    /// Refreshes the principal and its subscriptions under the new rules, unless the client is banned or its certificate is
+    /// refused.
     fn on_rules(&mut self) -> Result<(), Ending> {
+        self.login.as_deref().map_or(Ok(()), Login::check_certificate)?;
         if let Some(ban) = self.context.guard.ban_of(self.principal.name(), &self.client_id, self.peer) {
             // DISCONNECT has no code for a ban (3.14.2.1).
             return Err(Ending::told(Closed::Banned, ReasonCode::AdministrativeAction, ban));

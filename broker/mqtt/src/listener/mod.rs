@@ -123,7 +123,7 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         if let Err(error) = tune(&socket) {
             debug!(%error, "failed to set options of a client socket");
         }
-        let arrival = Arrival { address: peer, certificate: Box::default(), place, clients: self.clients.clone() };
+        let arrival = Arrival { address: peer, certificate: None, place, clients: self.clients.clone() };
         let (transport, context) = (Arc::clone(&self.transport), Arc::clone(&self.context));
         self.context.drain().tasks().spawn(async move { transport.serve(socket, arrival, context).await });
     }

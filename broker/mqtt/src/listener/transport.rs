@@ -17,7 +17,6 @@ use tokio_util::either::Either;
 use tracing::{debug, info};
 
 use super::certificate::Certificate;
-use super::certificate_names;
 use super::proxy;
 use super::web_socket::{self, WebSocket};
 use crate::connection::{self, Arrival, Context, Guard, Rejected};
@@ -115,7 +114,7 @@ impl Transport {
         }
     }
 
-    /// Makes the handshakes in front of MQTT. Sets the address of the client to that which a proxy names, and the names in its
+    /// Makes the handshakes in front of MQTT. Sets the address of the client to that which a proxy names, and its
     /// certificate.
     async fn open<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         &self,
@@ -143,10 +142,13 @@ impl Transport {
             None => Channel::Left(socket),
             Some(certificate) => {
                 let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(Refused::Tls)?;
-                let config = certificate.config(begun.client_hello().server_name()).ok_or(Refused::NoCertificate)?;
+                let material =
+                    certificate.material(begun.client_hello().server_name()).ok_or(Refused::NoCertificate)?;
+                let config = Arc::clone(&material.config);
                 let accepting = begun.into_stream_with(config, |session| session.set_buffer_limit(Some(TLS_BUFFER)));
                 let accepted = accepting.await.map_err(Refused::Tls)?;
-                arrival.certificate = certificate_names::names(accepted.get_ref().1.peer_certificates()).into();
+                let chain = accepted.get_ref().1.peer_certificates();
+                arrival.certificate = chain.map(|chain| certificate.track(chain, &material));
                 Channel::Right(Box::new(accepted))
             }
         };

@@ -22,6 +22,7 @@ use super::{folder, tls_secret};
 /// Serial numbers of the certificates.
 const GOOD: u64 = 1;
 const REVOKED: u64 = 2;
+const SPARED: u64 = 4;
 
 const USERS: &str = r#"---
 apiVersion: covey.io/v1alpha1
@@ -127,14 +128,14 @@ async fn a_certificate_stands_for_a_password_until_it_is_revoked() -> Result<()>
     let (mut client, _) = Client::admitted(&line, &Options::nobody("c1")).await?;
     assert_ne!(client.publish("line-7/state", "x").await?, ReasonCode::NotAuthorized);
     assert_eq!(client.publish("worker/state", "x").await?, ReasonCode::NotAuthorized);
-    Client::admitted(&line, &named("line-7")).await?;
+    Client::admitted(&line, &named("line-7")).await?.0.leave().await?;
     assert_eq!(refusal(&line, &named("worker")).await?, ReasonCode::BadUserNameOrPassword);
 
     // A certificate of no user opens the port only, and a user with a certificate has no password.
     let gate = through(authority.client(&authority, "gate.example", GOOD)?).await?;
     assert_eq!(refusal(&gate, &Options::nobody("c2")).await?, ReasonCode::BadUserNameOrPassword);
     assert_eq!(refusal(&gate, &named("line-7")).await?, ReasonCode::BadUserNameOrPassword);
-    Client::admitted(&gate, &Options::new("w1", "worker", &local.password("worker")?)).await?;
+    Client::admitted(&gate, &Options::new("w1", "worker", &local.password("worker")?)).await?.0.leave().await?;
     let guess = Options::new("c2", "line-7", "");
     assert_eq!(refusal(&local.address(0), &guess).await?, ReasonCode::BadUserNameOrPassword);
 
@@ -143,7 +144,15 @@ async fn a_certificate_stands_for_a_password_until_it_is_revoked() -> Result<()>
     {
         assert!(Client::open(&through(refused).await?, &Options::nobody("c2")).await.is_err());
     }
+    let spared = through(authority.client(&authority, "line-7.example", SPARED)?).await?;
+    let (mut spared, _) = Client::admitted(&spared, &Options::nobody("c3")).await?;
     authority.write(&file, &server, &authority.revoking(&[REVOKED, GOOD], 2999)?)?;
+    assert_eq!(client.closed(Duration::from_secs(30)).await?, Some(ReasonCode::NotAuthorized));
+    assert_ne!(spared.publish("line-7/state", "x").await?, ReasonCode::NotAuthorized);
+    let counted = "mqtt_broker_connections_closed_total{reason=\"certificate\"} 1";
+    assert!(local.metrics(0).await?.lines().any(|line| line == counted));
+    let log = std::fs::read_to_string(local.config(0).with_file_name("log"))?;
+    assert!(log.contains("the client's certificate is no longer accepted: Revoked"), "{log}");
     let is_refused = async || Client::open(&line, &Options::nobody("c2")).await.is_err().then_some(());
     wait::until("the revoked certificate is refused", Duration::from_secs(15), is_refused).await?;
     local.stop().await

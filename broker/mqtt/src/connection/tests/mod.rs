@@ -94,7 +94,7 @@ impl Bench {
 
     fn arrival(&self) -> Arrival {
         let place = self.context.places().take(None).unwrap();
-        Arrival { address: PEER, certificate: Box::default(), place, clients: self.clients.clone() }
+        Arrival { address: PEER, certificate: None, place, clients: self.clients.clone() }
     }
 
     /// Returns a stream whose other end is served. It buffers `room` bytes in each direction.

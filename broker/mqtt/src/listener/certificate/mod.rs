@@ -3,6 +3,7 @@
 //! Invariant: a set of files that cannot be used leaves the former one in use, and does not affect the listener's other
 //! certificates. Connections keep the certificate that they began with.
 
+mod clients;
 mod revocation;
 
 use std::io;
@@ -21,11 +22,13 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, VerifierBuilderE
 use rustls::version::{TLS12, TLS13};
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::{self, PemObject};
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+pub(crate) use self::clients::ClientCertificate;
+use self::clients::{Clients, Trust};
 use self::revocation::Lists;
 use super::tickets::Tickets;
 
@@ -66,6 +69,7 @@ struct Inner {
     tickets: Tickets,
     /// The default certificate, then the additional ones.
     slots: Vec<Slot>,
+    clients: Clients,
 }
 
 /// One certificate of a listener.
@@ -87,9 +91,10 @@ struct Present {
 
 /// One usable set.
 #[derive(Debug)]
-struct Material {
+pub(super) struct Material {
     files: Files,
-    config: Arc<ServerConfig>,
+    pub(super) config: Arc<ServerConfig>,
+    trust: Trust,
     lists: Lists,
     /// First certificate of the chain.
     own: CertificateDer<'static>,
@@ -128,28 +133,54 @@ impl Certificate {
         let (listener, folder, client_auth) = (settings.name.clone(), folder.to_owned(), settings.client_auth);
         let files = names::LISTENER_CERTIFICATES.into_iter().take(settings.additional_certificates.saturating_add(1));
         let slots = files.map(|files| Slot { files, present: ArcSwap::default() }).collect();
-        let certificate = Self(Arc::new(Inner { listener, folder, client_auth, tickets, slots }));
+        let clients = Clients::default();
+        let certificate = Self(Arc::new(Inner { listener, folder, client_auth, tickets, slots, clients }));
         certificate.reload();
         certificate
     }
 
-    /// Reads the folder at intervals until shutdown.
-    pub async fn follow(self, shutdown: CancellationToken) {
+    /// Reads the folder at intervals until shutdown. Calls `on_refusal` when certificates of connected clients are no longer
+    /// accepted. It has to notify [`Guard::revision`](crate::connection::Guard::revision), upon which their connections end.
+    pub async fn follow(self, shutdown: CancellationToken, on_refusal: impl Fn()) {
         while shutdown.run_until_cancelled(tokio::time::sleep(POLL)).await.is_some() {
             let certificate = self.clone();
-            if let Err(error) = tokio::task::spawn_blocking(move || certificate.reload()).await {
-                warn!(listener = self.0.listener, %error, "failed to read the certificate of a listener");
+            let look = move || {
+                certificate.reload();
+                certificate.verify_clients()
+            };
+            match tokio::task::spawn_blocking(look).await {
+                Ok(0) => {}
+                Ok(count) => {
+                    info!(
+                        listener = self.0.listener,
+                        count, "certificates of connected clients are no longer accepted"
+                    );
+                    on_refusal();
+                }
+                Err(error) => warn!(listener = self.0.listener, %error, "failed to read the certificate of a listener"),
             }
         }
     }
 
     /// Returns what a new connection uses: the first certificate that is valid for the server name (RFC 6066, 3), else the
     /// default one. `None` if that has never been usable.
-    pub(super) fn config(&self, server_name: Option<&str>) -> Option<Arc<ServerConfig>> {
+    pub(super) fn material(&self, server_name: Option<&str>) -> Option<Arc<Material>> {
         let slots = &self.0.slots;
         let name = server_name.filter(|_| slots.len() > 1).and_then(|name| ServerName::try_from(name).ok());
         let named = name.and_then(|name| slots.iter().filter_map(Slot::used).find(|used| used.is_for(&name)));
-        named.or_else(|| slots.first()?.used()).map(|used| Arc::clone(&used.config))
+        named.or_else(|| slots.first()?.used())
+    }
+
+    /// Tracks the chain that a client has presented in a handshake with `material`, until the returned value is dropped.
+    pub(super) fn track(&self, chain: &[CertificateDer<'static>], material: &Material) -> Arc<ClientCertificate> {
+        self.0.clients.add(chain, &material.trust)
+    }
+
+    /// Returns how many certificates of connected clients the present files refuse, of those that other files have accepted.
+    fn verify_clients(&self) -> usize {
+        self.0.clients.prune();
+        let used = self.0.slots.iter().find_map(Slot::used).filter(|used| used.lists.problem().is_none());
+        used.map_or(0, |used| self.0.clients.verify(&used.trust, UnixTime::now()))
     }
 
     /// Returns what is presented, and what is wrong.
@@ -265,10 +296,10 @@ impl Files {
         let fingerprint = fingerprint.as_ref().iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
         let key = PrivateKeyDer::from_pem_slice(&self.key);
         let key = key.map_err(|source| Problem::Pem { file: key_file, source })?;
-        let verifier = self.verifier(client_auth)?;
+        let trust = Trust::new(self.verifier(client_auth)?, &self.client_ca, &self.revoked);
         let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_protocol_versions(&[&TLS13, &TLS12])?
-            .with_client_cert_verifier(verifier)
+            .with_client_cert_verifier(Arc::clone(&trust.verifier))
             .with_single_cert(chain, key)?;
         config.session_storage = Arc::new(NoServerSessionStorage {});
         if client_auth == ClientAuth::None {
@@ -279,7 +310,7 @@ impl Files {
             config.send_tls13_tickets = 0;
         }
         let lists = Lists::examine(&self.revoked, &self.client_ca);
-        Ok(Material { files: self, lists, config: Arc::new(config), own, fingerprint, not_after })
+        Ok(Material { files: self, trust, lists, config: Arc::new(config), own, fingerprint, not_after })
     }
 
     fn verifier(&self, client_auth: ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, Problem> {

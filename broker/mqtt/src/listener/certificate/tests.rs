@@ -21,8 +21,13 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
+        Self::named("authority")
+    }
+
+    fn named(name: &str) -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![]).unwrap();
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pem = params.self_signed(&key).unwrap().pem();
@@ -36,6 +41,24 @@ impl Authority {
         params.serial_number = Some(SerialNumber::from(serial));
         params.not_after = date_time_ymd(year, 12, 31);
         (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
+    }
+
+    /// Returns a revocation list that ends at the beginning of this year.
+    fn revoking(&self, serial: u64, year: i32) -> String {
+        let list = CertificateRevocationListParams {
+            this_update: date_time_ymd(2020, 1, 1),
+            next_update: date_time_ymd(year, 1, 1),
+            crl_number: SerialNumber::from(1),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: SerialNumber::from(serial),
+                revocation_time: date_time_ymd(2020, 1, 1),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.issuer).unwrap().pem().unwrap()
     }
 
     fn write(&self, folder: &TempDir, year: i32) {
@@ -76,7 +99,7 @@ pub(crate) fn trusted() -> (Certificate, Arc<ClientConfig>) {
 /// Connects, and returns how the server has made the session.
 async fn connect(certificate: &Certificate, client: &Arc<ClientConfig>) -> io::Result<HandshakeKind> {
     let (near, far) = duplex(64 * 1024);
-    let config = certificate.config(None).ok_or(io::ErrorKind::NotFound)?;
+    let config = Arc::clone(&certificate.material(None).ok_or(io::ErrorKind::NotFound)?.config);
     let serving = async {
         let mut server = TlsAcceptor::from(config).accept(far).await?;
         server.write_all(b"x").await?;
@@ -184,20 +207,7 @@ async fn clients_prove_who_they_are_where_they_have_to() {
     of_other_authority.client_auth_cert_resolver = Authority::new().client(valid).client_auth_cert_resolver.clone();
     assert!(connect(&optional, &Arc::new(of_other_authority)).await.is_err());
 
-    let list = CertificateRevocationListParams {
-        this_update: date_time_ymd(2026, 1, 1),
-        next_update: date_time_ymd(2999, 1, 1),
-        crl_number: SerialNumber::from(1),
-        issuing_distribution_point: None,
-        revoked_certs: vec![RevokedCertParams {
-            serial_number: SerialNumber::from(REVOKED),
-            revocation_time: date_time_ymd(2026, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        }],
-        key_identifier_method: KeyIdMethod::Sha256,
-    };
-    let list = list.signed_by(&authority.issuer).unwrap().pem().unwrap();
+    let list = authority.revoking(REVOKED, 2999);
     std::fs::write(folder.path().join(names::CLIENT_CRL), list).unwrap();
     required.reload();
     assert_eq!(required.status().problem, "");
@@ -206,4 +216,43 @@ async fn clients_prove_who_they_are_where_they_have_to() {
     std::fs::remove_file(folder.path().join(names::TLS_KEY)).unwrap();
     optional.reload();
     assert!(admits(&optional, valid).await && !admits(&optional, revoked).await, "with the former certificate");
+}
+
+#[test]
+fn connected_clients_are_refused_by_new_files_and_by_no_broken_one() {
+    let (authority, other, folder) = (Authority::new(), Authority::named("other"), tempfile::tempdir().unwrap());
+    authority.write(&folder, 2999);
+    let both = format!("{}{}", authority.pem, other.pem);
+    std::fs::write(folder.path().join(names::CLIENT_CA), &both).unwrap();
+    let listener = open(&folder, ClientAuth::Required);
+    let first = listener.material(None).unwrap();
+    let track = |authority: &Authority, serial| {
+        let own = CertificateDer::from_pem_slice(authority.issue(serial, 2999).0.as_bytes()).unwrap();
+        listener.track(&[own], &first)
+    };
+    let refused_after = |file, text: &str| {
+        std::fs::write(folder.path().join(file), text).unwrap();
+        listener.reload();
+        listener.verify_clients()
+    };
+    let clients = [track(&authority, 1), track(&authority, REVOKED), track(&other, 1)];
+    for (what, file, text) in [
+        ("no authority", names::CLIENT_CA, String::new()),
+        ("cut off", names::CLIENT_CA, both.chars().take(both.len() - 100).collect()),
+        ("as before", names::CLIENT_CA, both.clone()),
+        ("damaged", names::CLIENT_CRL, "<html>".to_owned()),
+        ("outdated", names::CLIENT_CRL, authority.revoking(1, 2021)),
+        ("forged", names::CLIENT_CRL, Authority::new().revoking(1, 2999)),
+    ] {
+        assert_eq!(refused_after(file, &text), 0, "{what}");
+    }
+    assert_eq!(refused_after(names::CLIENT_CRL, &authority.revoking(REVOKED, 2999)), 1, "the other one has no list");
+    assert!(clients[1].refusal().unwrap().contains("Revoked"), "{:?}", clients[1].refusal());
+    let late = track(&authority, REVOKED);
+    assert_eq!([listener.verify_clients(), listener.verify_clients()], [1, 0], "its handshake had the first files");
+    assert_eq!(refused_after(names::CLIENT_CA, &authority.pem), 1);
+    assert_eq!(clients.each_ref().map(|client| client.refusal().is_some()), [false, true, true]);
+    drop((clients, late));
+    listener.verify_clients();
+    assert_eq!(listener.0.clients.count(), 0);
 }
