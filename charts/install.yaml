@@ -1411,8 +1411,29 @@ spec:
                     rates:
                       description: Rates of the clients of this port. Each that is set replaces that of mqtt.rates.
                       properties:
+                        bytesPerAddress:
+                          description: "Bytes per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
+                          maxLength: 20
+                          x-kubernetes-int-or-string: true
+                          x-kubernetes-validations:
+                          - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                            rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                         bytesPerClient:
                           description: "Bytes per second that one client may send, at least 1Ki. A faster client is read more slowly and loses nothing. Default: any number."
+                          maxLength: 20
+                          x-kubernetes-int-or-string: true
+                          x-kubernetes-validations:
+                          - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                            rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
+                        bytesPerListener:
+                          description: "Bytes per second that all clients of one listener may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
+                          maxLength: 20
+                          x-kubernetes-int-or-string: true
+                          x-kubernetes-validations:
+                          - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                            rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
+                        bytesPerUser:
+                          description: "Bytes per second that all clients of one user may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                           maxLength: 20
                           x-kubernetes-int-or-string: true
                           x-kubernetes-validations:
@@ -1423,8 +1444,33 @@ spec:
                           maximum: 100000.0
                           minimum: 1.0
                           type: integer
+                        connectionsPerListener:
+                          description: "New connections per second of one listener of one broker, 1 to 100000. Further ones are closed before TLS and CONNECT. Strangers can use it up, so set connectionsPerAddress too. Default: any number."
+                          maximum: 100000.0
+                          minimum: 1.0
+                          type: integer
+                        connectionsPerUser:
+                          description: "Logins per second of one user at one broker, 1 to 100000. Further ones are refused with 0x9F. It holds for users of every source, and not for anonymous clients. Default: any number."
+                          maximum: 100000.0
+                          minimum: 1.0
+                          type: integer
+                        publishesPerAddress:
+                          description: "Messages per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number."
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          type: integer
                         publishesPerClient:
                           description: "Messages per second that one client may publish, 1 to 1000000. A faster client is read more slowly and loses nothing. Default: any number."
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          type: integer
+                        publishesPerListener:
+                          description: "Messages per second that all clients of one listener may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number."
+                          maximum: 1000000.0
+                          minimum: 1.0
+                          type: integer
+                        publishesPerUser:
+                          description: "Messages per second that all clients of one user may publish to one broker, 1 to 1000000. It holds for users of every source, beside the quotas of an MqttUser, and not for anonymous clients. Faster clients are read more slowly and lose nothing. Default: any number."
                           maximum: 1000000.0
                           minimum: 1.0
                           type: integer
@@ -1432,6 +1478,12 @@ spec:
                       x-kubernetes-validations:
                       - message: rates.bytesPerClient must be at least 1Ki
                         rule: "!has(self.bytesPerClient) || !string(self.bytesPerClient).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerClient)).compareTo(quantity('1Ki')) >= 0"
+                      - message: rates.bytesPerUser must be at least 1Ki
+                        rule: "!has(self.bytesPerUser) || !string(self.bytesPerUser).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerUser)).compareTo(quantity('1Ki')) >= 0"
+                      - message: rates.bytesPerAddress must be at least 1Ki
+                        rule: "!has(self.bytesPerAddress) || !string(self.bytesPerAddress).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerAddress)).compareTo(quantity('1Ki')) >= 0"
+                      - message: rates.bytesPerListener must be at least 1Ki
+                        rule: "!has(self.bytesPerListener) || !string(self.bytesPerListener).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerListener)).compareTo(quantity('1Ki')) >= 0"
                     tls:
                       description: Certificates, for the protocols mqtts and wss.
                       properties:
@@ -1624,8 +1676,29 @@ spec:
                     default: {}
                     description: "How fast clients may connect and publish. Default: as fast as they can."
                     properties:
+                      bytesPerAddress:
+                        description: "Bytes per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
+                        maxLength: 20
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                       bytesPerClient:
                         description: "Bytes per second that one client may send, at least 1Ki. A faster client is read more slowly and loses nothing. Default: any number."
+                        maxLength: 20
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
+                      bytesPerListener:
+                        description: "Bytes per second that all clients of one listener may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
+                        maxLength: 20
+                        x-kubernetes-int-or-string: true
+                        x-kubernetes-validations:
+                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
+                      bytesPerUser:
+                        description: "Bytes per second that all clients of one user may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                         maxLength: 20
                         x-kubernetes-int-or-string: true
                         x-kubernetes-validations:
@@ -1636,8 +1709,33 @@ spec:
                         maximum: 100000.0
                         minimum: 1.0
                         type: integer
+                      connectionsPerListener:
+                        description: "New connections per second of one listener of one broker, 1 to 100000. Further ones are closed before TLS and CONNECT. Strangers can use it up, so set connectionsPerAddress too. Default: any number."
+                        maximum: 100000.0
+                        minimum: 1.0
+                        type: integer
+                      connectionsPerUser:
+                        description: "Logins per second of one user at one broker, 1 to 100000. Further ones are refused with 0x9F. It holds for users of every source, and not for anonymous clients. Default: any number."
+                        maximum: 100000.0
+                        minimum: 1.0
+                        type: integer
+                      publishesPerAddress:
+                        description: "Messages per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number."
+                        maximum: 1000000.0
+                        minimum: 1.0
+                        type: integer
                       publishesPerClient:
                         description: "Messages per second that one client may publish, 1 to 1000000. A faster client is read more slowly and loses nothing. Default: any number."
+                        maximum: 1000000.0
+                        minimum: 1.0
+                        type: integer
+                      publishesPerListener:
+                        description: "Messages per second that all clients of one listener may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number."
+                        maximum: 1000000.0
+                        minimum: 1.0
+                        type: integer
+                      publishesPerUser:
+                        description: "Messages per second that all clients of one user may publish to one broker, 1 to 1000000. It holds for users of every source, beside the quotas of an MqttUser, and not for anonymous clients. Faster clients are read more slowly and lose nothing. Default: any number."
                         maximum: 1000000.0
                         minimum: 1.0
                         type: integer
@@ -1645,6 +1743,12 @@ spec:
                     x-kubernetes-validations:
                     - message: rates.bytesPerClient must be at least 1Ki
                       rule: "!has(self.bytesPerClient) || !string(self.bytesPerClient).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerClient)).compareTo(quantity('1Ki')) >= 0"
+                    - message: rates.bytesPerUser must be at least 1Ki
+                      rule: "!has(self.bytesPerUser) || !string(self.bytesPerUser).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerUser)).compareTo(quantity('1Ki')) >= 0"
+                    - message: rates.bytesPerAddress must be at least 1Ki
+                      rule: "!has(self.bytesPerAddress) || !string(self.bytesPerAddress).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerAddress)).compareTo(quantity('1Ki')) >= 0"
+                    - message: rates.bytesPerListener must be at least 1Ki
+                      rule: "!has(self.bytesPerListener) || !string(self.bytesPerListener).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerListener)).compareTo(quantity('1Ki')) >= 0"
                   receiveMaximum:
                     default: 64
                     description: >-

@@ -14,6 +14,9 @@ use crate::value::{Quantity, Time, at_least, between};
 #[serde(rename_all = "camelCase", default)]
 #[schemars(extend("x-kubernetes-validations" = json!([
     {"rule": at_least("self.bytesPerClient", "1Ki"), "message": "rates.bytesPerClient must be at least 1Ki"},
+    {"rule": at_least("self.bytesPerUser", "1Ki"), "message": "rates.bytesPerUser must be at least 1Ki"},
+    {"rule": at_least("self.bytesPerAddress", "1Ki"), "message": "rates.bytesPerAddress must be at least 1Ki"},
+    {"rule": at_least("self.bytesPerListener", "1Ki"), "message": "rates.bytesPerListener must be at least 1Ki"},
 ])))]
 pub struct Rates {
     /// New connections per second of one IPv4 address or one IPv6 network (/64), 1 to 100000. Each broker counts for itself, and closes further ones before TLS and CONNECT. Default: any number, because a gateway or a load balancer without the PROXY protocol has one address for all its clients.
@@ -27,6 +30,35 @@ pub struct Rates {
     /// Bytes per second that one client may send, at least 1Ki. A faster client is read more slowly and loses nothing. Default: any number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_client: Option<Quantity>,
+    /// Logins per second of one user at one broker, 1 to 100000. Further ones are refused with 0x9F. It holds for users of every source, and not for anonymous clients. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 100_000))]
+    pub connections_per_user: Option<u32>,
+    /// Messages per second that all clients of one user may publish to one broker, 1 to 1000000. It holds for users of every source, beside the quotas of an MqttUser, and not for anonymous clients. Faster clients are read more slowly and lose nothing. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1_000_000))]
+    pub publishes_per_user: Option<u32>,
+    /// Bytes per second that all clients of one user may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_user: Option<Quantity>,
+    /// Messages per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1_000_000))]
+    pub publishes_per_address: Option<u32>,
+    /// Bytes per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_address: Option<Quantity>,
+    /// New connections per second of one listener of one broker, 1 to 100000. Further ones are closed before TLS and CONNECT. Strangers can use it up, so set connectionsPerAddress too. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 100_000))]
+    pub connections_per_listener: Option<u32>,
+    /// Messages per second that all clients of one listener may publish to one broker, 1 to 1000000. Faster clients are read more slowly and lose nothing. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1_000_000))]
+    pub publishes_per_listener: Option<u32>,
+    /// Bytes per second that all clients of one listener may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_listener: Option<Quantity>,
 }
 
 /// Bans of clients that connect again and again.

@@ -1,6 +1,6 @@
 //! Token buckets: one for a client, or one for each address.
 //!
-//! Connections and listeners use them for `mqtt.rates`, and access control for failed passwords. Invariant: the memory for
+//! Connections use buckets for `mqtt.rates`, and access control [`Addresses`] for failed passwords. Invariant: the memory for
 //! addresses is bounded.
 
 use std::collections::HashMap;

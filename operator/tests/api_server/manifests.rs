@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::started;
 
-const BAD_CLUSTERS: [(&str, &str); 114] = [
+const BAD_CLUSTERS: [(&str, &str); 117] = [
     ("{proxy: {replicas: 0}}", "greater than or equal to 1"),
     ("{proxy: {terminateTls: [mqtt]}}", "must name listeners with tls"),
     (
@@ -77,6 +77,9 @@ const BAD_CLUSTERS: [(&str, &str); 114] = [
     ("{mqtt: {rates: {connectionsPerAddress: 0}}}", "greater than or equal to 1"),
     ("{mqtt: {rates: {publishesPerClient: 0}}}", "greater than or equal to 1"),
     ("{mqtt: {rates: {bytesPerClient: 100}}}", "bytesPerClient must be at least 1Ki"),
+    ("{mqtt: {rates: {bytesPerUser: 100}}}", "bytesPerUser must be at least 1Ki"),
+    ("{mqtt: {rates: {bytesPerAddress: 100}}}", "bytesPerAddress must be at least 1Ki"),
+    ("{mqtt: {rates: {bytesPerListener: 100}}}", "bytesPerListener must be at least 1Ki"),
     ("{bans: [{reason: loud}]}", "exactly one of clientId, user and address"),
     ("{bans: [{user: a, address: 10.0.0.1}]}", "exactly one of clientId, user and address"),
     ("{bans: [{address: 10.0.0.1/8}]}", "without bits beyond the prefix"),

@@ -82,7 +82,7 @@ reasons! {
         Overload = "overload",
         /// The maximum number of connections is reached.
         ConnectionLimit = "connection_limit",
-        /// The address opens connections faster than it may.
+        /// The address, the user or the clients of the listener open connections faster than they may.
         ConnectionRate = "connection_rate",
         /// The first packet was no usable CONNECT.
         BadProtocol = "bad_protocol",

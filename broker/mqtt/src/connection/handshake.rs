@@ -251,7 +251,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     Ok(Admitted { parts, connack })
 }
 
-/// Checks that an authenticated client does not flap, may publish its will, and is within the quotas of its user.
+/// Checks that an authenticated client does not flap, may publish its will, and is within the rate and the quotas of its user.
 fn check_user<N, G: Guard>(
     connect: &Connect,
     user: &G::Principal,
@@ -265,6 +265,9 @@ fn check_user<N, G: Guard>(
     let will = connect.will.as_ref().map(WillHead::of).map(Box::new);
     if let Some(Err(denied)) = will.as_ref().map(|will| will.check(user, client_id)) {
         return Err(refused(ReasonCode::NotAuthorized, &format!("will is not allowed: {denied}")));
+    }
+    if !context.meters.admits_user(user.name()) {
+        return Err(refused(ReasonCode::ConnectionRateExceeded, "the clients of the user connect too fast"));
     }
     let seat = context.accounts.admit(user, client_id);
     Ok((will, seat.map_err(|Full| refused(ReasonCode::QuotaExceeded, "quota of connections of the user is reached"))?))

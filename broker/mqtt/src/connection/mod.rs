@@ -34,6 +34,7 @@ mod handshake;
 mod inbound;
 mod keep_alive;
 mod limits;
+mod meter;
 mod open;
 mod outbound;
 mod owned;
@@ -47,10 +48,9 @@ mod subscribe;
 mod tests;
 mod wire;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use covey_contract::config::{Listener, Rates};
+use covey_contract::config::Listener;
 use covey_supervise::caught;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
@@ -64,9 +64,9 @@ pub use guard::{AuthRequest, AuthStep, Denial, Denied, Guard, Observer, Principa
 pub use limits::Limits;
 
 use self::flapping::Detector;
+use self::meter::Meters;
 use self::quota::Accounts;
 use self::slots::{Slots, permits};
-use crate::rate::Addresses;
 use crate::session::Sessions;
 
 /// State shared by the connections of a listener.
@@ -85,8 +85,8 @@ pub struct Context<N, G> {
     connect_bytes: Arc<Semaphore>,
     /// The places of sockets whose clients are not admitted.
     places: Places,
-    /// New connections by address; `None` if their rate is not limited.
-    arrivals: Option<Arc<Addresses>>,
+    /// The rates of users, of addresses and of the listener.
+    meters: Meters,
     /// Recent connections by client; `None` if flapping is not detected.
     flapping: Option<Arc<Detector>>,
     /// What users with quotas take of the node.
@@ -114,7 +114,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             slots: Slots::new(limits.max_connections),
             connect_bytes: Arc::new(permits(limits.connect_bytes_max)),
             places: Places::new(limits.waiting_max),
-            arrivals: arrivals(limits.rates),
+            meters: Meters::new(limits.rates),
             flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
             accounts: Arc::default(),
             sessions,
@@ -134,7 +134,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             slots: self.slots.of_listener(limits.max_connections),
             connect_bytes: self.connect_bytes.clone(),
             places: self.places.clone(),
-            arrivals: arrivals(listener.rates).or_else(|| self.arrivals.clone()),
+            meters: self.meters.of_listener(listener.rates, self.limits.rates),
             flapping: self.flapping.clone(),
             accounts: self.accounts.clone(),
             drain: self.drain.clone(),
@@ -151,14 +151,8 @@ impl<N: Sessions, G: Guard> Context<N, G> {
         &self.guard
     }
 
-    /// Counts a new connection of an address. Returns whether the address connects faster than it may.
-    pub(crate) fn is_too_fast(&self, address: IpAddr) -> bool {
-        let Some(arrivals) = &self.arrivals else { return false };
-        let is_limited = arrivals.is_limited(address);
-        if !is_limited {
-            arrivals.note(address);
-        }
-        is_limited
+    pub(crate) fn meters(&self) -> &Meters {
+        &self.meters
     }
 
     pub(crate) fn observer(&self) -> &dyn Observer {
@@ -172,10 +166,6 @@ impl<N: Sessions, G: Guard> Context<N, G> {
     pub(crate) fn drain(&self) -> &Drain {
         &self.drain
     }
-}
-
-fn arrivals(rates: Rates) -> Option<Arc<Addresses>> {
-    rates.connections_per_address.map(|per_second| Arc::new(Addresses::new(pace::rate(per_second))))
 }
 
 /// Serves one client until its connection ends. Aborting the task ends the session as if the connection had broken.

@@ -170,7 +170,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Box::new(Self {
             aliases: Aliases::new(context.limits.topic_alias_maximum),
             sent_aliases: SentAliases::new(parts.accepts.topic_alias_maximum),
-            pace: Pace::new(context.limits.rates, parts.seat),
+            pace: Pace::new(&context, parts.principal.name(), parts.peer, parts.seat),
             context,
             client_id: parts.client_id,
             peer: parts.peer,
@@ -423,7 +423,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         if !Arc::ptr_eq(&principal, &self.principal) {
             if principal.quotas() != self.principal.quotas() {
                 let seat = self.context.accounts.keep(&*principal, &self.client_id);
-                self.pace = Pace::new(self.context.limits.rates, seat);
+                self.pace = Pace::new(&self.context, principal.name(), self.peer, seat);
             }
             self.principal = principal;
             self.denials = 0;

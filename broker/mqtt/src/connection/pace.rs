@@ -1,16 +1,18 @@
-//! The rates of one client (`mqtt.rates`) and of its user (`quotas`).
+//! How fast one client is read: by its own rates, by those that it shares with others (both `mqtt.rates`), and by its user's `quotas`.
 //!
 //! A client that exceeds them is not read for as long as its bucket needs to recover. TCP then slows it down, and nothing is
 //! lost. Its keep alive does not run meanwhile, because its PINGREQ may wait behind publishes that are not read.
 
+use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use covey_codec::Packet;
-use covey_contract::config::Rates;
 use tokio::time::Instant;
 use tracing::info;
 
+use super::Context;
+use super::meter::SharedBuckets;
 use super::quota::Seat;
 use crate::rate::{Bucket, Rate};
 
@@ -65,6 +67,8 @@ impl Buckets {
 #[derive(Debug)]
 pub(super) struct Pace {
     own: Buckets,
+    /// Those of its user, address and listener. They count publishes only, so a client that sends none is not paused by others.
+    shared: SharedBuckets,
     /// `None` if its user has no quotas.
     seat: Option<Seat>,
     /// End of the pause in which the client is not read. It stays set until [`Pace::resume`] finds that it has passed.
@@ -74,20 +78,30 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns `None` if the client has no limits. It begins with a pause if its user has used up its quotas.
-    pub(super) fn new(rates: Rates, seat: Option<Seat>) -> Option<Box<Self>> {
-        let now = Instant::now();
+    /// Returns `None` if the client has no limits. It begins with a pause if what it shares with others is used up.
+    pub(super) fn new<N, G>(
+        context: &Context<N, G>,
+        user: &str,
+        peer: IpAddr,
+        seat: Option<Seat>,
+    ) -> Option<Box<Self>> {
+        let (now, rates) = (Instant::now(), &context.limits.rates);
         let own = Buckets::full(rates.publishes_per_client, rates.bytes_per_client, now);
-        let paused_until = seat.as_ref().map(|seat| now + seat.wait(now));
-        let is_limited = seat.is_some() || own.iter().next().is_some();
-        is_limited.then(|| Box::new(Self { own, seat, paused_until, is_logged: false }))
+        let shared = context.meters.buckets(user, peer, now);
+        let wait = shared.wait(now).max(seat.as_ref().map(|seat| seat.wait(now)).unwrap_or_default());
+        let paused_until = (!wait.is_zero()).then(|| now + wait);
+        let is_limited = seat.is_some() || own.iter().next().is_some() || !shared.is_empty();
+        is_limited.then(|| Box::new(Self { own, shared, seat, paused_until, is_logged: false }))
     }
 
-    /// Counts a packet of `size` bytes, and begins a pause if the client has used up its rates or its user's quotas.
+    /// Counts a packet of `size` bytes, and begins a pause if a rate or a quota is used up.
     pub(super) fn count(&mut self, packet: &Packet, size: usize) {
         let (now, is_publish) = (Instant::now(), matches!(packet, Packet::Publish(_)));
-        let of_user = self.seat.as_ref().filter(|_| is_publish).map(|seat| seat.take(size, now));
-        let wait = self.own.take(is_publish, size, now).max(of_user.unwrap_or_default());
+        let mut wait = self.own.take(is_publish, size, now);
+        if is_publish {
+            let of_quotas = self.seat.as_ref().map(|seat| seat.take(size, now)).unwrap_or_default();
+            wait = wait.max(of_quotas).max(self.shared.take(size, now));
+        }
         self.paused_until = (!wait.is_zero()).then(|| now + wait);
         if self.paused_until.is_some() && !std::mem::replace(&mut self.is_logged, true) {
             info!("the client exceeds its rates and is slowed down; later pauses are not logged");

@@ -25,7 +25,7 @@ use covey_contract::listen::listen;
 use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
 pub use certificate::{Certificate, CertificateStatus};
@@ -39,6 +39,8 @@ use crate::session::Sessions;
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Longest pause after repeated failures.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Interval at which the buckets of users and addresses that have left are freed.
+const RELEASE: Duration = Duration::from_secs(10);
 /// Silence after which the kernel asks whether the other end is still there, for clients without keep alive.
 const PROBE_AFTER: Duration = Duration::from_mins(1);
 /// Interval between these questions. After three without an answer the connection is broken.
@@ -87,11 +89,16 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
     /// Accepts until the node drains.
     pub async fn run(self) {
         let stopped = self.context.drain().stopped().clone();
-        let mut backoff = BACKOFF_MIN;
+        let (mut backoff, meters, mut releases) = (BACKOFF_MIN, self.context.meters(), interval(RELEASE));
+        releases.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
                 () = stopped.cancelled() => return,
                 accepted = self.socket.accept() => accepted,
+                _ = releases.tick(), if !meters.is_empty() => {
+                    meters.release();
+                    continue;
+                }
             };
             match accepted {
                 Ok((stream, peer)) => {

@@ -46,8 +46,8 @@ enum Refused {
     Proxy(io::Error),
     #[error("{0}")]
     Banned(String),
-    #[error("the address connects too fast")]
-    TooFast,
+    #[error("{0}")]
+    TooFast(&'static str),
     #[error("too many clients of the address wait for their admission")]
     Crowded,
     #[error("the listener has no usable certificate")]
@@ -71,7 +71,7 @@ impl Refused {
             Self::Tls(_) => Rejected::Tls,
             Self::Proxy(_) | Self::WebSocket(_) => Rejected::BadProtocol,
             Self::Banned(_) => Rejected::Banned,
-            Self::TooFast => Rejected::ConnectionRate,
+            Self::TooFast(_) => Rejected::ConnectionRate,
             Self::Crowded => Rejected::Overload,
             Self::Late => Rejected::Timeout,
             Self::NoCertificate | Self::Stopping => Rejected::Unavailable,
@@ -131,9 +131,7 @@ impl Transport {
             if let Some(ban) = context.guard().ban_of_address(address) {
                 return Err(Refused::Banned(ban));
             }
-            if context.is_too_fast(address) {
-                return Err(Refused::TooFast);
-            }
+            context.meters().admit_socket(address).map_err(Refused::TooFast)?;
             if is_forwarded && !arrival.place.assign(address) {
                 return Err(Refused::Crowded);
             }

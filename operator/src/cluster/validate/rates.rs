@@ -3,25 +3,54 @@
 use std::num::NonZeroU32;
 
 use covey_contract::config;
-use covey_crds::{Flapping, Rates};
+use covey_crds::{Flapping, Quantity, Rates};
 
 use super::Problems;
 
+/// Highest rate of connections.
+const CONNECTIONS: u32 = 100_000;
+/// Highest rate of publishes.
+const PUBLISHES: u32 = 1_000_000;
+
 /// `parent` is the path of the object that has the rates.
 pub(super) fn validate(parent: &str, rates: &Rates, problems: &mut Problems) -> config::Rates {
-    let mut count = |field: &str, count: Option<u32>, most: u32| {
-        let count = count?;
-        problems.range(&format!("{parent}.rates.{field}"), count, most);
-        NonZeroU32::new(count)
-    };
-    let connections_per_address = count("connectionsPerAddress", rates.connections_per_address, 100_000);
-    let publishes_per_client = count("publishesPerClient", rates.publishes_per_client, 1_000_000);
-    let field = format!("{parent}.rates.bytesPerClient");
-    let bytes = rates.bytes_per_client.as_ref().map(|bytes| problems.bytes(&field, bytes));
-    problems.expect(bytes.is_none_or(|bytes| bytes >= 1024), &format!("{field} must be at least 1Ki"));
-    // No client sends more than 4 GiB a second.
-    let bytes_per_client = bytes.and_then(|bytes| NonZeroU32::new(u32::try_from(bytes).unwrap_or(u32::MAX)));
-    config::Rates { connections_per_address, publishes_per_client, bytes_per_client }
+    let path = |field: &str| format!("{parent}.rates.{field}");
+    config::Rates {
+        connections_per_address: count(
+            &path("connectionsPerAddress"),
+            rates.connections_per_address,
+            CONNECTIONS,
+            problems,
+        ),
+        publishes_per_client: count(&path("publishesPerClient"), rates.publishes_per_client, PUBLISHES, problems),
+        bytes_per_client: bytes(&path("bytesPerClient"), rates.bytes_per_client.as_ref(), problems),
+        connections_per_user: count(&path("connectionsPerUser"), rates.connections_per_user, CONNECTIONS, problems),
+        publishes_per_user: count(&path("publishesPerUser"), rates.publishes_per_user, PUBLISHES, problems),
+        bytes_per_user: bytes(&path("bytesPerUser"), rates.bytes_per_user.as_ref(), problems),
+        publishes_per_address: count(&path("publishesPerAddress"), rates.publishes_per_address, PUBLISHES, problems),
+        bytes_per_address: bytes(&path("bytesPerAddress"), rates.bytes_per_address.as_ref(), problems),
+        connections_per_listener: count(
+            &path("connectionsPerListener"),
+            rates.connections_per_listener,
+            CONNECTIONS,
+            problems,
+        ),
+        publishes_per_listener: count(&path("publishesPerListener"), rates.publishes_per_listener, PUBLISHES, problems),
+        bytes_per_listener: bytes(&path("bytesPerListener"), rates.bytes_per_listener.as_ref(), problems),
+    }
+}
+
+fn count(field: &str, count: Option<u32>, most: u32, problems: &mut Problems) -> Option<NonZeroU32> {
+    let count = count?;
+    problems.range(field, count, most);
+    NonZeroU32::new(count)
+}
+
+fn bytes(field: &str, bytes: Option<&Quantity>, problems: &mut Problems) -> Option<NonZeroU32> {
+    let bytes = problems.bytes(field, bytes?);
+    problems.expect(bytes >= 1024, &format!("{field} must be at least 1Ki"));
+    // No broker reads more than 4 GiB a second.
+    NonZeroU32::new(u32::try_from(bytes).unwrap_or(u32::MAX))
 }
 
 pub(super) fn flapping(flapping: &Flapping, problems: &mut Problems) -> config::Flapping {

@@ -95,6 +95,13 @@ fn rates_reach_the_brokers_and_only_those_that_are_set() {
     let set = rates("{mqtt: {rates: {publishesPerClient: 100, bytesPerClient: 8Gi}}}");
     assert_eq!((set.connections_per_address, set.publishes_per_client), (None, NonZeroU32::new(100)));
     assert_eq!(set.bytes_per_client, Some(NonZeroU32::MAX));
+    for scope in ["User", "Address", "Listener"] {
+        for field in ["connections", "publishes", "bytes"].map(|what| format!("{what}Per{scope}")) {
+            let with = |value: u32| format!("{{mqtt: {{rates: {{{field}: {value}}}}}}}");
+            assert_eq!(serde_json::to_string(&rates(&with(2048))).unwrap(), format!("{{\"{field}\":2048}}"));
+            assert!(validated(&with(0)).unwrap_err().to_string().contains(&format!("mqtt.rates.{field} must be")));
+        }
+    }
 }
 
 #[test]

@@ -42,6 +42,6 @@ async fn listeners_share_the_rate_of_an_address_unless_they_set_their_own() {
     let rates = Rates { connections_per_address: NonZeroU32::new(1), ..Rates::default() };
     let node = Bench::with(Limits { rates, ..limits() });
     let own = listener(&node, |own| own.rates.connections_per_address = NonZeroU32::new(3));
-    let admitted = |bench: Bench| (0..100).filter(|_| !bench.context.is_too_fast(PEER)).count();
+    let admitted = |bench: Bench| (0..100).filter(|_| bench.context.meters().admit_socket(PEER).is_ok()).count();
     assert_eq!([listener(&node, |_| {}), listener(&node, |_| {}), own].map(admitted), [10, 0, 30]);
 }

@@ -1,0 +1,266 @@
+//! The rates that connections share: those of a user, of an address and of a listener (`mqtt.rates`).
+//!
+//! Each rate that is set has a [`Meter`], with a bucket for each user or address. A connection holds the buckets that its
+//! publishes draw on. Invariants: a bucket outlives its connections until it is full, so that a client gains nothing by connecting
+//! again. A meter has at most [`UNUSED_MAX`] buckets more than its connections have held at once.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_contract::config::Rates;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::pace::rate;
+use crate::rate::{Bucket, Rate, network};
+
+/// Most buckets of a meter that no connection holds. Further ones are forgotten, and begin full.
+const UNUSED_MAX: usize = 10_000;
+
+type SharedBucket = Arc<Mutex<Bucket>>;
+
+/// One rate, with a bucket for each key.
+#[derive(Debug)]
+struct Meter {
+    rate: Rate,
+    /// Buckets are found by a keyed hash, because a user name can have 64 KiB.
+    hasher: RandomState,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    buckets: HashMap<u64, SharedBucket>,
+    /// Buckets that were added since the last release.
+    added: usize,
+}
+
+impl Table {
+    /// Drops the buckets that are full and not held, and other unused ones until there is room for as many again.
+    fn release(&mut self, now: Instant) {
+        let mut unused = 0..UNUSED_MAX / 2;
+        self.buckets.retain(|_, bucket| {
+            Arc::strong_count(bucket) > 1 || !bucket.lock().is_full(now) && unused.next().is_some()
+        });
+        self.buckets.shrink_to(2 * self.buckets.len());
+        self.added = 0;
+    }
+}
+
+impl Meter {
+    /// Returns `None` if the rate is not set.
+    fn new(per_second: Option<NonZeroU32>) -> Option<Arc<Self>> {
+        Some(Arc::new(Self { rate: rate(per_second?), hasher: RandomState::new(), table: Mutex::default() }))
+    }
+
+    fn bucket(&self, key: impl Hash, now: Instant) -> SharedBucket {
+        let key = self.hasher.hash_one(key);
+        let mut table = self.table.lock();
+        if !table.buckets.contains_key(&key) {
+            if table.added >= UNUSED_MAX / 2 {
+                table.release(now);
+            }
+            table.added += 1;
+        }
+        table.buckets.entry(key).or_insert_with(|| Arc::new(Mutex::new(Bucket::full(self.rate, now)))).clone()
+    }
+
+    /// Takes one from the bucket of the key. Returns false, and takes nothing, if it is empty.
+    fn admits(&self, key: impl Hash) -> bool {
+        let now = Instant::now();
+        let shared = self.bucket(key, now);
+        let mut bucket = shared.lock();
+        let has_one = bucket.wait(now).is_zero();
+        if has_one {
+            bucket.take(1, now);
+        }
+        has_one
+    }
+}
+
+/// The meters of users, of addresses or of a listener; `None` is no limit.
+#[derive(Debug, Clone)]
+struct Scope {
+    connections: Option<Arc<Meter>>,
+    publishes: Option<Arc<Meter>>,
+    bytes: Option<Arc<Meter>>,
+}
+
+impl Scope {
+    fn new(connections: Option<NonZeroU32>, publishes: Option<NonZeroU32>, bytes: Option<NonZeroU32>) -> Self {
+        Self { connections: Meter::new(connections), publishes: Meter::new(publishes), bytes: Meter::new(bytes) }
+    }
+
+    /// Returns these meters, with those of `others` where there is none.
+    fn or(self, others: &Self) -> Self {
+        let Self { connections, publishes, bytes } = others.clone();
+        Self {
+            connections: self.connections.or(connections),
+            publishes: self.publishes.or(publishes),
+            bytes: self.bytes.or(bytes),
+        }
+    }
+
+    fn admits(&self, key: impl Hash) -> bool {
+        self.connections.as_ref().is_none_or(|meter| meter.admits(key))
+    }
+
+    fn add_to(&self, shared: &mut SharedBuckets, key: impl Hash, now: Instant) {
+        shared.publishes.extend(self.publishes.as_ref().map(|meter| meter.bucket(&key, now)));
+        shared.bytes.extend(self.bytes.as_ref().map(|meter| meter.bucket(&key, now)));
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Arc<Meter>> {
+        self.connections.iter().chain(&self.publishes).chain(&self.bytes)
+    }
+}
+
+/// All meters that the clients of a listener are counted by.
+#[derive(Debug)]
+pub(crate) struct Meters {
+    user: Scope,
+    address: Scope,
+    listener: Scope,
+}
+
+impl Meters {
+    pub(super) fn new(rates: Rates) -> Self {
+        Self {
+            user: Scope::new(rates.connections_per_user, rates.publishes_per_user, rates.bytes_per_user),
+            address: Scope::new(rates.connections_per_address, rates.publishes_per_address, rates.bytes_per_address),
+            listener: Scope::new(
+                rates.connections_per_listener,
+                rates.publishes_per_listener,
+                rates.bytes_per_listener,
+            ),
+        }
+    }
+
+    /// Returns the meters of a listener of this node. It shares those of users and addresses, except where it has its `own` rate.
+    pub(super) fn of_listener(&self, own: Rates, of_node: Rates) -> Self {
+        let Self { user, address, .. } = Self::new(own);
+        let Self { listener, .. } = Self::new(own.or(of_node));
+        Self { user: user.or(&self.user), address: address.or(&self.address), listener }
+    }
+
+    /// Counts a new socket, or says which rate it exceeds. An address that is too fast takes nothing from the listener.
+    pub(crate) fn admit_socket(&self, address: IpAddr) -> Result<(), &'static str> {
+        if !self.address.admits(network(address)) {
+            return Err("the address connects too fast");
+        }
+        if self.listener.admits(()) { Ok(()) } else { Err("the clients of the listener connect too fast") }
+    }
+
+    /// Counts a login of a user, unless it exceeds the rate. Anonymous clients are not one user: a stranger could lock them all out.
+    pub(super) fn admits_user(&self, name: &str) -> bool {
+        name.is_empty() || self.user.admits(name)
+    }
+
+    /// Returns the buckets that the publishes of a client draw on.
+    pub(super) fn buckets(&self, user: &str, address: IpAddr, now: Instant) -> SharedBuckets {
+        let mut shared = SharedBuckets::default();
+        if !user.is_empty() {
+            self.user.add_to(&mut shared, user, now);
+        }
+        self.address.add_to(&mut shared, network(address), now);
+        self.listener.add_to(&mut shared, (), now);
+        shared
+    }
+
+    /// Returns whether no rate is set.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// Frees the buckets of users and addresses that have left and have recovered.
+    pub(crate) fn release(&self) {
+        let now = Instant::now();
+        self.iter().for_each(|meter| meter.table.lock().release(now));
+    }
+
+    #[cfg(test)]
+    pub(super) fn count(&self) -> usize {
+        self.iter().map(|meter| meter.table.lock().buckets.len()).sum()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Arc<Meter>> {
+        self.user.iter().chain(self.address.iter()).chain(self.listener.iter())
+    }
+}
+
+/// The buckets that one connection shares with others.
+#[derive(Debug, Default)]
+pub(super) struct SharedBuckets {
+    publishes: Vec<SharedBucket>,
+    bytes: Vec<SharedBucket>,
+}
+
+impl SharedBuckets {
+    pub(super) fn is_empty(&self) -> bool {
+        self.publishes.is_empty() && self.bytes.is_empty()
+    }
+
+    /// Counts a PUBLISH of `size` bytes, and returns the time until another may follow.
+    pub(super) fn take(&self, size: usize, now: Instant) -> Duration {
+        let take = |shared: &SharedBucket, count| {
+            let mut bucket = shared.lock();
+            bucket.take(count, now);
+            bucket.wait(now)
+        };
+        let bytes = self.bytes.iter().map(|bucket| take(bucket, u32::try_from(size).unwrap_or(u32::MAX)));
+        self.publishes.iter().map(|bucket| take(bucket, 1)).chain(bytes).max().unwrap_or_default()
+    }
+
+    /// Returns the time until the client may publish.
+    pub(super) fn wait(&self, now: Instant) -> Duration {
+        self.publishes.iter().chain(&self.bytes).map(|bucket| bucket.lock().wait(now)).max().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    fn address(number: usize) -> IpAddr {
+        Ipv4Addr::from_bits(u32::try_from(number).unwrap()).into()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn buckets_are_bounded_and_released_unless_a_connection_holds_them() {
+        let meters = Meters::new(Rates { publishes_per_address: NonZeroU32::new(1), ..Rates::default() });
+        let now = Instant::now();
+        let held = meters.buckets("", address(0), now);
+        for number in 1..3 * UNUSED_MAX {
+            meters.buckets("", address(number), now).take(1, now);
+            assert!(meters.count() <= UNUSED_MAX + 1);
+        }
+        meters.release();
+        assert_eq!(meters.count(), UNUSED_MAX / 2 + 1, "they have not recovered");
+        tokio::time::advance(Duration::from_secs(1)).await;
+        meters.release();
+        assert_eq!(meters.count(), 1);
+        drop(held);
+        meters.release();
+        assert_eq!(meters.count(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_that_connects_too_fast_leaves_the_rate_of_the_listener_to_others() {
+        let (connections_per_address, connections_per_listener) = (NonZeroU32::new(1), NonZeroU32::new(2));
+        let rates = Rates { connections_per_address, connections_per_listener, ..Rates::default() };
+        let node = Meters::new(rates);
+        let [one, other] = [(); 2].map(|()| node.of_listener(Rates::default(), rates));
+        let admitted = |meters: &Meters, address: &str| {
+            (0..100).filter(|_| meters.admit_socket(address.parse().unwrap()).is_ok()).count()
+        };
+        let addresses = ["2001:db8::1", "2001:db8::2", "192.0.2.1", "192.0.2.2"];
+        assert_eq!(addresses.map(|address| admitted(&one, address)), [10, 0, 10, 0]);
+        assert_eq!(admitted(&other, "192.0.2.3"), 10, "each listener has its own total");
+    }
+}
