@@ -5,13 +5,16 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
 use super::hash::{Hash, Work};
 
 /// Callers that would queue for longer than this are rejected immediately (CONNACK 0x89).
 const LONGEST_WAIT: Duration = Duration::from_secs(3);
+/// Time after which a caller leaves the queue, because the estimate was wrong: after a start, nothing is measured when all clients
+/// come at once. It is below the 10 s after which many clients give up.
+const TIMEOUT: Duration = Duration::from_secs(6);
 /// Assumed duration of one check until one has been measured.
 const FIRST_GUESS: Duration = Duration::from_millis(25);
 
@@ -41,14 +44,14 @@ impl Hashing {
     /// `None`.
     ///
     /// # Errors
-    /// Returns [`Busy`] if the estimated wait exceeds [`LONGEST_WAIT`].
+    /// Returns [`Busy`] if the estimated wait exceeds [`LONGEST_WAIT`], or the real one [`TIMEOUT`].
     pub(super) async fn find(&self, password: &[u8], hashes: Vec<Hash>, rest: Work) -> Result<Option<usize>, Busy> {
         let job = Waiting::new(&self.waiting);
         let ahead = u64::try_from(job.ahead / self.workers).unwrap_or(u64::MAX);
         if Duration::from_nanos(self.each.load(Ordering::Relaxed).saturating_mul(ahead)) > LONGEST_WAIT {
             return Err(Busy);
         }
-        let Ok(_permit) = self.free.acquire().await else { return Err(Busy) };
+        let Ok(Ok(_permit)) = timeout(TIMEOUT, self.free.acquire()).await else { return Err(Busy) };
         let password = Zeroizing::new(password.to_vec());
         let checked = tokio::task::spawn_blocking(move || {
             let begin = Instant::now();
@@ -111,6 +114,14 @@ mod tests {
         let rest = Work::of(&hashes);
         assert_eq!(hashing.find(b"new", hashes.clone(), rest.clone()).await, Ok(Some(1)));
         assert_eq!(hashing.find(b"other", hashes, rest).await, Ok(None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_waits_far_longer_than_estimated_is_sent_away() {
+        let hashing = Hashing::new(1);
+        let _busy = hashing.free.acquire().await.unwrap();
+        let found = timeout(2 * TIMEOUT, hashing.find(b"x", vec![hash(b"x")], Work::default())).await;
+        assert_eq!((found, hashing.waiting.load(Ordering::Relaxed)), (Ok(Err(Busy)), 0));
     }
 
     #[tokio::test]

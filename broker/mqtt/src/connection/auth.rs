@@ -21,13 +21,16 @@ use super::arrival::Arrival;
 use super::close::{Closed, Ending, Refusal, Rejected};
 use super::guard::{AuthRequest, AuthStep, Guard, Observer, Principal};
 use super::open::Connection;
-use super::wire::{Input, Output, Progress, progress};
+use super::wire::{Input, Output, Progress, peek_open, progress};
 use crate::listener::certificate::ClientCertificate;
 use crate::rate::{Bucket, Rate};
 use crate::session::Sessions;
 
 /// Re-authentications of one connection. Each verifies a signature and checks all subscriptions.
 const REAUTHENTICATIONS: Rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from_secs(10) };
+
+/// Duration of a login after which its client may have given up.
+const SLOW_LOGIN: Duration = Duration::from_secs(1);
 
 /// A user, and the Authentication Data for its CONNACK.
 type Authenticated<G> = (Arc<<G as Guard>::Principal>, Option<Bytes>);
@@ -51,7 +54,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Handshake<'_, IO> {
         let (version, peer) = (connect.protocol_version, self.arrival.address);
         let (password, data) = (connect.password.take(), connect.properties.authentication_data.take());
         let username = connect.username.as_ref().map(MqttStr::as_str);
-        let certificate = self.arrival.certificate.as_deref();
+        let (certificate, begin) = (self.arrival.certificate.as_deref(), Instant::now());
         let (principal, last_data) = if let Some(method) = &connect.properties.authentication_method {
             let (data, username) = (data.as_deref().unwrap_or_default(), username.unwrap_or_default());
             let exchange = self.exchange(method, AuthRequest { method, data, username, client_id, peer }, context);
@@ -62,6 +65,12 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Handshake<'_, IO> {
             let checked = context.guard.authenticate(username, password.as_deref(), client_id, peer, &names).await;
             (checked.map_err(|code| Refusal::answered(code, version, "not authenticated"))?, None)
         };
+        // A client that has given up may be connected again by now, and this CONNECT would take its session over.
+        if begin.elapsed() >= SLOW_LOGIN {
+            let read = peek_open(self.io, self.input).await;
+            let read = read.ok_or_else(|| Refusal::silent(Rejected::Lost, "closed during authentication"))?;
+            context.observer.bytes_received(read);
+        }
         // The files of the listener may have changed since the TLS handshake.
         if let Some(refusal) = certificate.and_then(ClientCertificate::refusal) {
             return Err(Refusal::answered(ReasonCode::NotAuthorized, version, refusal.to_owned()));

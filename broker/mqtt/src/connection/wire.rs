@@ -291,6 +291,18 @@ pub(super) async fn peek_read<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut In
     .await
 }
 
+/// Like [`peek_read`], unless bytes are buffered. Returns `None` if the stream has ended with nothing left to decode.
+pub(super) async fn peek_open<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut Input) -> Option<usize> {
+    if !input.bytes.is_empty() {
+        return Some(0);
+    }
+    poll_fn(|cx| match input.poll_read(io, cx) {
+        Poll::Ready(read) => Poll::Ready(read.ok().filter(|count| *count > 0)),
+        Poll::Pending => Poll::Ready(Some(0)),
+    })
+    .await
+}
+
 /// Writes the remaining bytes, closes the writing side and reads until the peer closes, for at most [`LINGER`]. Closing
 /// a socket with unread bytes would reset the connection, and the peer would lose the last packet.
 ///

@@ -22,6 +22,7 @@ mod recovery;
 mod rotation;
 mod shares;
 mod sql;
+mod storm;
 mod tokens;
 mod users;
 

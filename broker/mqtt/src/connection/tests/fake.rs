@@ -364,8 +364,10 @@ impl Guard for Rules {
         *self.peer.lock() = Some(peer);
         let Some(name) = username else { return Ok(self.user("")) };
         assert_ne!(client_id, "panic", "requested by the test");
-        if client_id == "slow" {
-            tokio::time::sleep(super::SECOND / 10).await;
+        match client_id {
+            "slow" => tokio::time::sleep(2 * super::SECOND).await,
+            "unhurried" => tokio::time::sleep(super::SECOND / 10).await,
+            _ => {}
         }
         if client_id == "not-yours" {
             return Err(ReasonCode::NotAuthorized);

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::client::{connect, publish, subscribe, text};
 use super::fake::Count;
 use super::{Bench, SECOND, V5, limits};
-use crate::connection::Limits;
+use crate::connection::{Limits, Rejected};
 
 fn ann(client_id: &str) -> Connect {
     Connect { client_id: text(client_id), username: Some(text("ann")), password: Some("secret".into()), ..connect(V5) }
@@ -129,7 +129,7 @@ async fn a_will_names_the_revision_at_the_end_of_its_login() {
         sleep(SECOND / 20).await;
         bench.rules.deny("other");
     };
-    let _client = tokio::join!(bench.connect_with(with_will(ann("slow"))), change);
+    let _client = tokio::join!(bench.connect_with(with_will(ann("unhurried"))), change);
     assert_eq!(bench.fake.request().access_revision, Some(2));
 }
 
@@ -144,4 +144,23 @@ async fn a_connection_records_its_first_denials_and_a_subscription_that_is_remov
     bench.rules.deny("a");
     client.expect_silence(SECOND).await;
     assert_eq!(*bench.rules.recorded.lock(), [vec!["subscribe denied"; 8], vec!["subscribe a"]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_gives_up_during_a_slow_login_opens_no_session_unless_it_has_sent_more() {
+    for (more, is_opened) in [(None, false), (Some(Packet::Publish(publish(QoS::AtMostOnce, 0))), true)] {
+        let bench = Bench::new();
+        let mut client = bench.socket(V5);
+        client.send(Packet::Connect(Box::new(ann("slow")))).await;
+        sleep(SECOND).await;
+        client.send_all(more).await;
+        drop(client);
+        bench.all_over().await;
+        let counted = [Count::Opened, Count::Rejected(Rejected::Lost)].map(|count| bench.counts.has(count));
+        assert_eq!(counted, [is_opened, !is_opened]);
+    }
+    let mut patient = Bench::new().socket(V5);
+    patient.send(Packet::Connect(Box::new(ann("slow")))).await;
+    sleep(2 * SECOND).await;
+    assert_eq!(patient.connack().await.reason, ReasonCode::Success);
 }
