@@ -390,7 +390,7 @@ pub enum OnPartialDeny {
     Filter,
 }
 
-/// Anonymous clients, and subscriptions that the rules allow only in part.
+/// Anonymous clients, subscriptions that the rules allow only in part, and changes that need approval.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(extend("x-kubernetes-validations" = json!([
@@ -410,6 +410,23 @@ pub struct Acl {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::network::label_selector")]
     pub namespace_selector: Option<serde_json::Map<String, serde_json::Value>>,
+    /// How much a change of MqttUsers and MqttAcls may take away without approval. A change does not restart pods.
+    pub max_impact: MaxImpact,
+}
+
+/// How much a change of access may take away without approval.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MaxImpact {
+    /// Connected clients whose users may be deleted, or lose a right, at once, 1 to 100000000; default 50. With more, these users stay as they are, and condition AclSynced has the reason AclChangeHeld and the command that approves the change.
+    #[schemars(range(min = 1, max = 100_000_000))]
+    pub clients: u32,
+}
+
+impl Default for MaxImpact {
+    fn default() -> Self {
+        Self { clients: 50 }
+    }
 }
 
 /// Alerts that the operator evaluates.

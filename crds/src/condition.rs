@@ -138,7 +138,8 @@ pub mod reason {
     pub const ALL_NODES_ENFORCE: &str = "AllNodesEnforce";
     /// Some nodes do not enforce the current access revision yet.
     pub const NODES_BEHIND: &str = "NodesBehind";
-    /// Many users were deleted. They are removed once that is approved; the message has the command.
+    /// A change removes many users or takes rights from many connected clients. It waits for approval; the message of
+    /// `AclSynced` has the command.
     pub const ACL_CHANGE_HELD: &str = "AclChangeHeld";
     /// A node refused an access revision. The message has its reason.
     pub const REVISION_REFUSED: &str = "RevisionRefused";

@@ -30,8 +30,8 @@ pub use acl::{MqttAcl, MqttAclSpec, MqttAclStatus, Subjects};
 pub use authentication::{Http, HttpDialect, Jwt, Sql, SqlDriver, UserSources};
 pub use ban::Ban;
 pub use cluster::{
-    AccessMode, Acl, Alerts, DeletionPolicy, Fence, Mqtt, MqttCluster, MqttClusterSpec, OnPartialDeny, QueueFullPolicy,
-    ReplaceLostVolume, ScaleDownPolicy, Sessions, Storage,
+    AccessMode, Acl, Alerts, DeletionPolicy, Fence, MaxImpact, Mqtt, MqttCluster, MqttClusterSpec, OnPartialDeny,
+    QueueFullPolicy, ReplaceLostVolume, ScaleDownPolicy, Sessions, Storage,
 };
 pub use definition::{Error, all, file_name, to_yaml};
 pub use listener::{ClientAuth, Credentials, Listener, ListenerTls, Protocol, ProxyProtocol, WebSocket};

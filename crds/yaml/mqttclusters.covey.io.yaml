@@ -57,6 +57,8 @@ spec:
                 default:
                   anonymous: false
                   anonymousRules: []
+                  maxImpact:
+                    clients: 50
                   onPartialDeny: Refuse
                 description: >-
                   Anonymous clients, users of other namespaces, and subscriptions that the rules
@@ -156,6 +158,23 @@ spec:
                         rule: "!has(self.onDenial) || has(self.deny)"
                     maxItems: 32
                     type: array
+                  maxImpact:
+                    default:
+                      clients: 50
+                    description: >-
+                      How much a change of MqttUsers and MqttAcls may take away without approval. A
+                      change does not restart pods.
+                    properties:
+                      clients:
+                        default: 50
+                        description: >-
+                          Connected clients whose users may be deleted, or lose a right, at once, 1 to
+                          100000000; default 50. With more, these users stay as they are, and condition
+                          AclSynced has the reason AclChangeHeld and the command that approves the change.
+                        maximum: 100000000.0
+                        minimum: 1.0
+                        type: integer
+                    type: object
                   namespaceSelector:
                     description: "Selects other namespaces whose MqttUsers are admitted. These write their own rules, and only the denies of this namespace's MqttAcls limit them. Absent: none. Empty ({}): all. Needs an operator that watches all namespaces. A change does not restart pods."
                     properties:

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::access::Removals;
+use crate::access::{Cuts, Removals};
 use crate::admin;
 use crate::alerts::catalogue::Settings;
 use crate::changes::Changes;
@@ -99,6 +99,7 @@ pub struct Memory {
     /// [`narrow::answering`] of the last pass, if it has left no status of a user to be written.
     pub(crate) users_reported: Option<Vec<bool>>,
     pub(crate) removals: Removals,
+    pub(crate) cuts: Cuts,
     /// By name of the user object: the revision since which the user is unchanged.
     pub(crate) since_revisions: BTreeMap<String, u64>,
     pub(crate) acls_since: acls::Since,

@@ -112,7 +112,7 @@ pub(super) fn complaints(users: &[User], projection: &Projection) -> Vec<String>
             Some(Outcome::Invalid { problem }) => problem.clone(),
             Some(Outcome::TooLarge) => "the rules of all users do not fit in one document".to_owned(),
             Some(Outcome::NoCredential | Outcome::Kept) => user.credential.clone().err().unwrap_or_default(),
-            Some(Outcome::Included) | None => continue,
+            Some(Outcome::Included | Outcome::Held) | None => continue,
         };
         complaints.push(format!("MqttUser {name}: {complaint}"));
     }

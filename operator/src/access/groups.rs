@@ -36,7 +36,7 @@ mod tests {
     use jiff::Timestamp;
 
     use super::super::tests::{candidate, rule};
-    use super::super::{Projection, Removals, amend, project};
+    use super::super::{Impact, Projection, Removals, Terms, amend, project};
     use super::*;
     use crate::test_support::acl;
 
@@ -97,6 +97,7 @@ mod tests {
         let amended = amend(before.clone(), 0, &sets, &edited, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!((amended.document, amended.bytes), (whole.document, whole.bytes));
         let (present, now) = (edited.map(Arc::new), tokio::time::Instant::now());
-        assert_eq!(Removals::default().hold(&before.document, &present, None, false, now), None);
+        let terms = Terms { impact: Impact { nodes: &[], most: 50 }, approved: None, was_held: false };
+        assert_eq!(Removals::default().hold(&before.document, &present, terms, now), None);
     }
 }

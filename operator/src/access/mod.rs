@@ -8,6 +8,7 @@ mod amend;
 mod capacity;
 mod entry;
 mod groups;
+mod impact;
 pub mod record;
 mod removals;
 mod rule_set;
@@ -25,6 +26,8 @@ use jiff::Timestamp;
 pub(crate) use amend::{amend, difference};
 use capacity::Entry;
 use entry::{Composed, Draft};
+pub use impact::HeldRules;
+pub(crate) use impact::{Cuts, Impact, Terms};
 pub use record::Record;
 pub use removals::HeldRemoval;
 pub(crate) use removals::{Removals, is_gone};
@@ -74,6 +77,8 @@ pub enum Outcome {
     TooLarge,
     /// The rules cannot be enforced. The previous rules of this object, if any, stay in the document.
     Invalid { problem: String },
+    /// In the document with its previous rules, because the new ones wait for approval.
+    Held,
 }
 
 /// The result of a projection.

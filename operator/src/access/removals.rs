@@ -1,5 +1,5 @@
-//! Holds the removal of many users until it is approved: a mistake with `kubectl delete` or a GitOps tool must not end all
-//! clients. Pure.
+//! Holds the removal of many users, or of users with many connected clients, until it is approved: a mistake with
+//! `kubectl delete` or a GitOps tool must not end all clients. Pure.
 //!
 //! Users that are held stay in the document as they are, and all other changes are applied. Users that are removed with less
 //! than a minute between them count together, because objects are deleted one by one. A user that is removed later does not
@@ -12,7 +12,7 @@ use std::time::Duration;
 use covey_contract::access::{Document, SharedUser, checksum};
 use tokio::time::Instant;
 
-use super::Candidate;
+use super::{Candidate, Terms};
 
 /// Users that may be removed together without approval from a cluster of any size.
 const MOST: usize = 10;
@@ -34,6 +34,8 @@ pub(crate) struct Removals {
     is_known: bool,
     /// Number of users that were removed together, held ones included.
     together: usize,
+    /// Number of their connected clients, since the last approval.
+    clients: u64,
     /// Number of all users before the first of them was removed.
     total: usize,
     /// When the last of them was removed.
@@ -50,15 +52,13 @@ pub struct HeldRemoval {
 }
 
 impl Removals {
-    /// Returns the removal that waits for approval, if there is one. `previous` is the document of record, `present` are the
-    /// users that exist, `approved` is the revision that was approved last, and `was_held` is whether the status of the cluster
-    /// says that a removal is held.
+    /// Returns the removal that waits for approval, if there is one. `previous` is the document of record, and `present` are the
+    /// users that exist.
     pub(crate) fn hold(
         &mut self,
         previous: &Document,
         present: &[Arc<Candidate>],
-        approved: Option<&str>,
-        was_held: bool,
+        Terms { impact, approved, was_held }: Terms<'_>,
         now: Instant,
     ) -> Option<HeldRemoval> {
         let present: BTreeSet<&str> = present.iter().map(|user| user.username.as_str()).collect();
@@ -71,27 +71,32 @@ impl Removals {
         }
         self.held.retain(|name| names.contains(name));
         let more = names.difference(&self.counted).count();
+        let clients = impact.clients(names.difference(&self.counted).map(String::as_str));
         self.counted.clone_from(&names);
-        if more > 0 && self.are_too_many(more, previous.without_groups().count(), now) {
-            self.held = names;
+        if more > 0 {
+            self.count(more, clients, previous.without_groups().count(), now);
+            if self.together > MOST.max(self.total / PART) || self.clients > impact.most.into() {
+                self.held = names;
+            }
         }
         let held: Vec<&SharedUser> = gone.into_iter().filter(|user| self.held.contains(&user.name)).collect();
         let removal = (!held.is_empty()).then(|| HeldRemoval::new(&held))?;
         if approved == Some(removal.revision.as_str()) {
             self.held.clear();
+            self.clients = 0;
             return None;
         }
         Some(removal)
     }
 
-    /// Counts removed users, and returns whether they are too many together with those before them.
-    fn are_too_many(&mut self, more: usize, total: usize, now: Instant) -> bool {
+    /// Counts removed users and their clients, together with those before them.
+    fn count(&mut self, more: usize, clients: u64, total: usize, now: Instant) {
         if self.last.is_none_or(|last| now.duration_since(last) >= PAUSE) {
-            (self.together, self.total) = (0, total);
+            (self.together, self.clients, self.total) = (0, 0, total);
         }
         self.together += more;
+        self.clients += clients;
         self.last = Some(now);
-        self.together > MOST.max(self.total / PART)
     }
 }
 
@@ -131,13 +136,17 @@ pub(crate) fn is_gone(object: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Impact;
+    use super::super::impact::tests::node;
     use super::super::tests::{candidate, run};
     use super::*;
+    use crate::cluster::nodes::Node;
 
     /// A cluster whose users are deleted.
     struct Cluster {
         document: Document,
         present: Vec<Arc<Candidate>>,
+        nodes: Vec<Node>,
         removals: Removals,
         now: Instant,
     }
@@ -148,7 +157,7 @@ mod tests {
                 (0..users).map(|number| candidate(&format!("u{number}"), &format!("u{number}"), 1)).collect();
             let document = run(None, 0, &present).document;
             let present = present.into_iter().map(Arc::new).collect();
-            Self { document, present, removals: Removals::default(), now: Instant::now() }
+            Self { document, present, nodes: vec![], removals: Removals::default(), now: Instant::now() }
         }
 
         /// Deletes the first objects, and returns the removal that is held after a pass.
@@ -158,7 +167,8 @@ mod tests {
         }
 
         fn pass(&mut self, approved: Option<&str>, was_held: bool) -> Option<HeldRemoval> {
-            let held = self.removals.hold(&self.document, &self.present, approved, was_held, self.now);
+            let terms = Terms { impact: Impact { nodes: &self.nodes, most: 50 }, approved, was_held };
+            let held = self.removals.hold(&self.document, &self.present, terms, self.now);
             let held_users = held.iter().flat_map(HeldRemoval::candidates);
             let all: Vec<Candidate> =
                 self.present.iter().cloned().chain(held_users).map(Arc::unwrap_or_clone).collect();
@@ -189,6 +199,17 @@ mod tests {
         let mut cluster = Cluster::new(20);
         let held: Vec<usize> = (0..15).map(|_| cluster.delete(1, None).map_or(0, |held| held.users.len())).collect();
         assert_eq!(held, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn the_removal_of_few_users_waits_if_they_have_many_clients() {
+        let mut cluster = Cluster::new(5);
+        cluster.nodes = vec![node(&[("u0", 25), ("u1", 1), ("u2", 1)]); 2];
+        assert_eq!(cluster.delete(1, None), None, "50 clients");
+        let held = cluster.delete(1, None).unwrap();
+        assert_eq!(held.users, ["u1"]);
+        assert_eq!(cluster.pass(Some(&held.revision), true), None);
+        assert_eq!((cluster.delete(1, None), cluster.document.users.len()), (None, 2));
     }
 
     #[test]

@@ -65,6 +65,8 @@ pub struct AclOutcome {
     pub without_pattern: Option<Affected>,
     /// Those for whom the document has no room for all rules.
     pub without_room: Option<Affected>,
+    /// Those whose new rules wait for approval.
+    pub held: Option<Affected>,
     /// What is wrong with the rules, if they cannot be enforced.
     pub problem: Option<String>,
     /// Why one of its groups does not get the rules, if they can be enforced for others.
@@ -91,7 +93,7 @@ impl fmt::Display for Affected {
 
 impl Affected {
     /// Adds a user.
-    fn add(affected: &mut Option<Self>, candidate: &Candidate) {
+    pub(super) fn add(affected: &mut Option<Self>, candidate: &Candidate) {
         affected.get_or_insert_with(|| Self { count: 0, first: candidate.object.clone() }).count += 1;
     }
 }

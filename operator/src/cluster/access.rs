@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::apply;
@@ -30,7 +31,7 @@ use super::nodes::{self, Node};
 use super::ownership::{Holder, Ownership, Taken, ownership_of};
 use super::record::read_record;
 use super::validate::Basics;
-use crate::access::{self, HeldRemoval, Outcome, Projection};
+use crate::access::{self, Candidate, HeldRemoval, HeldRules, Impact, Outcome, Projection, Terms};
 use crate::conditions::find;
 use crate::context::Memory;
 use crate::user::{credentials, guest};
@@ -63,6 +64,8 @@ pub(crate) struct Access {
     pub problems: BTreeMap<String, Problem>,
     /// The removal of users that waits for approval.
     pub held: Option<HeldRemoval>,
+    /// The change of rules that waits for approval.
+    pub held_rules: Option<HeldRules>,
     /// Whether Secrets of users are left for the next pass to create.
     pub has_pending: bool,
     /// In a narrow pass, the keys of the users that it deals with.
@@ -177,17 +180,24 @@ pub(crate) async fn project_users(
     Box::pin(memory.candidates.issuer.refresh(client, &inputs.users)).await;
     let (mut candidates, mut problems) = memory.candidates.of(&inputs.users, &inputs.user_secrets, &inputs.acls);
     candidates.extend(inputs.unreadable_users.iter().cloned().map(Arc::new));
-    let held = previous.as_ref().and_then(|previous| {
-        let approved = inputs.cluster.annotations().get(ANNOTATION_APPROVE_ACCESS).map(String::as_str);
-        memory.removals.hold(previous, &candidates, approved, was_removal_held(inputs), Instant::now())
-    });
-    candidates.extend(held.iter().flat_map(HeldRemoval::candidates));
-    let (anonymous, acls) = (cluster.anonymous.clone(), memory.candidates.acls().to_vec());
-    let work = move || {
-        let (previous, anonymous) = (previous.as_ref(), anonymous.as_deref());
-        access::project(previous, seen, anonymous, &acls, &candidates, Timestamp::now())
+    let terms = Terms {
+        impact: Impact { nodes, most: cluster.max_cut_clients },
+        approved: inputs.cluster.annotations().get(ANNOTATION_APPROVE_ACCESS).map(String::as_str),
+        was_held: was_held(inputs),
     };
-    let mut projection = tokio::task::spawn_blocking(work).await??;
+    let held =
+        previous.as_ref().and_then(|previous| memory.removals.hold(previous, &candidates, terms, Instant::now()));
+    candidates.extend(held.iter().flat_map(HeldRemoval::candidates));
+    let (anonymous, acls, base) = (cluster.anonymous.clone(), memory.candidates.acls().to_vec(), previous.clone());
+    let project = move |candidates: &[Arc<Candidate>]| {
+        access::project(base.as_ref(), seen, anonymous.as_deref(), &acls, candidates, Timestamp::now())
+    };
+    let (wanted, candidates, project) = spawn_blocking(move || (project(&candidates), candidates, project)).await?;
+    let mut projection = wanted?;
+    let held_rules = previous.and_then(|previous| memory.cuts.hold(&previous, &projection, &candidates, terms));
+    if let Some(held) = held_rules.clone() {
+        projection = spawn_blocking(move || held.project(projection, &candidates, project)).await??;
+    }
     projection.outcomes.retain(|user, _| !without.pending.contains(user) && !access::is_gone(user));
     for (user, taken) in &without.taken {
         problems.insert(user.clone(), (reason::NAME_TAKEN, taken.to_string()));
@@ -196,14 +206,15 @@ pub(crate) async fn project_users(
         projection,
         problems,
         held,
+        held_rules,
         has_pending: !without.pending.is_empty(),
         only: None,
         swept: Instant::now(),
     })
 }
 
-/// Returns whether the status says that a removal of users waits for approval.
-fn was_removal_held(inputs: &Inputs) -> bool {
+/// Returns whether the status says that a change waits for approval.
+fn was_held(inputs: &Inputs) -> bool {
     let conditions = inputs.cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     find(conditions, condition::ACL_SYNCED).is_some_and(|synced| synced.reason == reason::ACL_CHANGE_HELD)
 }

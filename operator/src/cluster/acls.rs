@@ -104,6 +104,10 @@ fn ready(acl: &MqttAcl, sources: &UserSources, outcome: &AclOutcome, since: u64,
     } else if let Some(users) = &outcome.without_room {
         let message = format!("the access document has no room for these rules for {users}; what was in force stays");
         (false, reason::TOO_MANY_RULES, message)
+    } else if let Some(users) = &outcome.held {
+        let message =
+            format!("changes of the rules of {users} wait for approval: see condition AclSynced of the cluster");
+        (false, reason::ACL_CHANGE_HELD, message)
     } else if !behind.is_empty() {
         let enforcing = total - behind.len();
         let message =
@@ -162,6 +166,7 @@ mod tests {
                 "former rules stay",
             ),
             (AclOutcome { without_room: users(2), ..selecting() }, 7, "False", "TooManyRules", "press and 1 more"),
+            (AclOutcome { held: users(1), ..selecting() }, 7, "False", "AclChangeHeld", "press wait for approval"),
             (
                 AclOutcome { without_pattern: users(1), ..selecting() },
                 7,

@@ -13,7 +13,7 @@ use super::dereference::Inputs;
 use super::nodes::Node;
 use super::validate::Basics;
 use super::{record, user_objects};
-use crate::access::{self, Candidate};
+use crate::access::{self, Candidate, Impact};
 use crate::context::Memory;
 
 /// Time after which a pass goes through all users again. It is that between the passes of a cluster at rest.
@@ -48,9 +48,10 @@ impl Shared {
 }
 
 impl Base {
-    /// Keeps the result of a pass, unless users wait for their Secrets or for the approval of their removal.
+    /// Keeps the result of a pass, unless users wait for their Secrets or for an approval.
     pub(crate) fn new(access: Access, inputs: &Inputs) -> Option<Self> {
-        let shared = Shared::of(inputs).filter(|_| !access.has_pending && access.held.is_none())?;
+        let is_waiting = access.has_pending || access.held.is_some() || access.held_rules.is_some();
+        let shared = Shared::of(inputs).filter(|_| !is_waiting)?;
         Some(Self { access, shared })
     }
 }
@@ -68,7 +69,10 @@ pub(crate) fn project(cluster: &Basics, inputs: &Inputs, nodes: &[Node], memory:
         users.iter().map(|user| memory.candidates.one(user, &inputs.user_secrets)).collect();
     let seen = nodes.iter().map(Node::seen_revision).max().unwrap_or(0);
     let projection = access::amend(access.projection, seen, memory.candidates.acls(), &candidates, Timestamp::now())?;
-    Some(Access { projection, only: Some(edited.clone()), ..access })
+    let (previous, _) = memory.document.as_ref()?;
+    // A pass through all users holds the change.
+    let is_held = Impact { nodes, most: cluster.max_cut_clients }.is_exceeded(previous, &projection, &candidates);
+    (!is_held).then(|| Access { projection, only: Some(edited.clone()), ..access })
 }
 
 /// Returns which nodes answer, if all of these enforce the revision. While that stays the same, so does the condition of a

@@ -13,6 +13,10 @@ use crate::access::Outcome;
 use crate::cluster::nodes::Node;
 use crate::conditions::{Draft, find, merge, status_of};
 
+/// Message of a user whose new rules wait for approval.
+const HELD: &str = "its previous rules stay in force, because the change takes rights from many connected clients; condition \
+                    AclSynced of the cluster has the command that approves it";
+
 /// The inputs of a status.
 #[derive(Debug, Clone, Copy)]
 pub struct Observed<'a> {
@@ -79,7 +83,7 @@ fn previous_password(observed: &Observed<'_>, before: &MqttUserStatus) -> Option
 /// Returns whether the document has rules of this user. A user that cannot be taken as it is may have previous ones.
 fn is_in_force(observed: &Observed<'_>) -> bool {
     match observed.outcome {
-        Outcome::Included | Outcome::Kept => true,
+        Outcome::Included | Outcome::Kept | Outcome::Held => true,
         Outcome::TooLarge | Outcome::Invalid { .. } => observed.document.user(observed.user.username()).is_some(),
         Outcome::NoCredential | Outcome::Conflict { .. } => false,
     }
@@ -146,6 +150,7 @@ fn ready(observed: &Observed<'_>, enforcing: usize) -> Draft {
                  others; until then {until_then}"
             ),
         ),
+        Outcome::Held => Draft::new(READY, Some(false), reason::ACL_CHANGE_HELD, HELD),
         Outcome::Invalid { problem } => {
             Draft::new(READY, Some(false), reason::INVALID, format!("{problem}; until this is corrected {until_then}"))
         }

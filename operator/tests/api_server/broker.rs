@@ -36,6 +36,8 @@ pub(crate) struct State {
     /// Names of the users in the document that the node enforces.
     pub(crate) users: Vec<String>,
     pub(crate) connections: u64,
+    /// Connected clients by user name.
+    pub(crate) clients: BTreeMap<String, u32>,
     /// The document that the node enforces.
     pub(crate) document: Option<Document>,
     /// Number of documents that the node received as a whole.
@@ -125,6 +127,7 @@ impl Admin for Service {
             cluster_size: state.size,
             certificates: state.certificates,
             connections: state.connections,
+            clients_by_user: state.clients.into_iter().collect(),
             ..seen
         };
         self.answer(reply).await

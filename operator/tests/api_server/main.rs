@@ -19,6 +19,7 @@ mod formation;
 mod gitops;
 mod guests;
 mod idle;
+mod impact;
 mod interruptions;
 mod leader;
 mod machines;

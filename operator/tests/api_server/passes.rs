@@ -64,7 +64,7 @@ pub(crate) async fn condition(client: &Client, type_: &str) -> Condition {
     status.conditions.into_iter().find(|condition| condition.type_ == type_).unwrap()
 }
 
-/// Approves the removal of users that condition AclSynced of cluster `prod` calls held, if there is one.
+/// Approves the removal of users or rights that condition AclSynced of cluster `prod` calls held, if there is one.
 pub(crate) async fn approve_removal(client: &Client) {
     let message = condition(client, "AclSynced").await.message;
     let value = message.split_once("covey.io/approve-access=").and_then(|(_, rest)| rest.split(' ').next());

@@ -75,6 +75,7 @@ impl Pass<'_> {
             last_rollout,
             projection: Some(&access.projection),
             held: access.held.as_ref(),
+            held_rules: access.held_rules.as_ref(),
             workload: applied.workload().cloned(),
             revision: revision.as_deref(),
             is_unseen: revision.is_none() && seen.is_some(),
@@ -137,15 +138,14 @@ impl Pass<'_> {
         }
     }
 
-    /// Publishes an Event when the removal of many users begins to wait for approval.
+    /// Publishes an Event when a change of access begins to wait for approval.
     async fn tell_held(&self, status: &MqttClusterStatus) {
         let is_held = |status: &MqttClusterStatus| {
             let synced = find(&status.conditions, condition::ACL_SYNCED);
             synced.is_some_and(|synced| synced.reason == reason::ACL_CHANGE_HELD)
         };
         if is_held(status) && !self.inputs.cluster.status.as_ref().is_some_and(is_held) {
-            let note =
-                "many users were deleted and can still connect; condition AclSynced has the command that removes them";
+            let note = "a change that cuts many users or clients is not in force; condition AclSynced has the command that approves it";
             self.context.event(&self.about, EventType::Warning, reason::ACL_CHANGE_HELD, "Hold", note).await;
         }
     }

@@ -6,39 +6,49 @@ use covey_crds::MqttCluster;
 use covey_crds::condition::{self, reason};
 
 use super::Observed;
-use crate::access::HeldRemoval;
+use crate::access::{HeldRemoval, HeldRules};
 use crate::cluster::nodes::Node;
 use crate::conditions::Draft;
 
 /// Users that a message names.
 const NAMED_USERS: usize = 5;
+/// What a message says of users whose removal is held.
+const REMOVED: &str = "have no MqttUser any more and can still connect; create their MqttUsers again, or remove them";
+/// What a message says of users whose new rules are held.
+const CUT: &str = "keep their former rules, because the new ones take rights from more connected clients than \
+                   acl.maxImpact.clients; undo the change, or enforce it";
 
 pub(super) fn synced(observed: &Observed<'_>) -> Draft {
     let enforced = enforced(observed);
-    match observed.held {
-        Some(removal) => held(observed.cluster, removal, &enforced),
-        None => enforced,
-    }
+    held(observed.cluster, observed.held, observed.held_rules, &enforced).unwrap_or(enforced)
 }
 
-/// Returns the condition while a removal of users waits for approval. The message has the command that approves it.
-fn held(cluster: &MqttCluster, removal: &HeldRemoval, enforced: &Draft) -> Draft {
+/// Returns the condition while a change waits for approval. The message has the command that approves it.
+fn held(
+    cluster: &MqttCluster,
+    removal: Option<&HeldRemoval>,
+    rules: Option<&HeldRules>,
+    enforced: &Draft,
+) -> Option<Draft> {
     let (name, namespace) =
         (cluster.metadata.name.as_deref().unwrap_or_default(), cluster.metadata.namespace.as_deref());
-    let HeldRemoval { revision, users } = removal;
-    let some: Vec<&str> = users.iter().take(NAMED_USERS).map(String::as_str).collect();
-    let more = if users.len() > some.len() { ", ..." } else { "" };
-    let mut message = format!(
-        "{} users have no MqttUser any more and can still connect; create their MqttUsers again, or remove them with: \
-         kubectl annotate mqttcluster {name} -n {} {ANNOTATION_APPROVE_ACCESS}={revision} --overwrite; users: {}{more}",
-        users.len(),
-        namespace.unwrap_or("default"),
-        some.join(", ")
-    );
-    if enforced.status != Some(true) {
-        message = format!("{}; {message}", enforced.message);
-    }
-    Draft::new(condition::ACL_SYNCED, Some(false), reason::ACL_CHANGE_HELD, message)
+    let sentence = |users: &[String], state: &str, revision: &str| {
+        let some: Vec<&str> = users.iter().take(NAMED_USERS).map(String::as_str).collect();
+        let more = if users.len() > some.len() { ", ..." } else { "" };
+        format!(
+            "{} users {state} with: kubectl annotate mqttcluster {name} -n {} {ANNOTATION_APPROVE_ACCESS}={revision} \
+             --overwrite; users: {}{more}",
+            users.len(),
+            namespace.unwrap_or("default"),
+            some.join(", ")
+        )
+    };
+    let removal = removal.map(|held| sentence(&held.users, REMOVED, &held.revision));
+    let rules = rules.map(|held| sentence(&held.users, CUT, &held.revision));
+    removal.as_ref().or(rules.as_ref())?;
+    let behind = (enforced.status != Some(true)).then(|| enforced.message.clone());
+    let parts: Vec<String> = [behind, removal, rules].into_iter().flatten().collect();
+    Some(Draft::new(condition::ACL_SYNCED, Some(false), reason::ACL_CHANGE_HELD, parts.join("; ")))
 }
 
 /// Returns whether every node enforces the document.
@@ -92,7 +102,7 @@ mod tests {
         let users = ["a", "b", "c", "d", "e", "f"].map(str::to_owned).to_vec();
         let removal = HeldRemoval { revision: "12ab34cd".into(), users };
         let behind = Draft::new(condition::ACL_SYNCED, Some(false), reason::NODES_BEHIND, "waiting for mosaic-1");
-        let Draft { status, reason, message, .. } = held(&cluster("{}"), &removal, &behind);
+        let Draft { status, reason, message, .. } = held(&cluster("{}"), Some(&removal), None, &behind).unwrap();
         assert_eq!((status, reason), (Some(false), "AclChangeHeld"));
         let command = "kubectl annotate mqttcluster mosaic -n floor covey.io/approve-access=12ab34cd --overwrite;";
         assert!(message.starts_with("waiting for mosaic-1; 6 users") && message.contains(command), "{message}");

@@ -22,7 +22,7 @@ use super::postponement::Postponement;
 use super::problem::Cause;
 use super::rollout::{Step, outdated};
 use super::{build, certificates, listeners, scale, size};
-use crate::access::{HeldRemoval, Projection};
+use crate::access::{HeldRemoval, HeldRules, Projection};
 use crate::conditions::{Draft, find, merge};
 
 /// Maximum number of alerts in a status.
@@ -76,6 +76,8 @@ pub struct Observed<'a> {
     pub projection: Option<&'a Projection>,
     /// The removal of users that waits for approval.
     pub held: Option<&'a HeldRemoval>,
+    /// The change of rules that waits for approval.
+    pub held_rules: Option<&'a HeldRules>,
     pub workload: Option<WorkloadStatus>,
     /// The StatefulSet's update revision, once its controller has seen the last change.
     pub revision: Option<&'a str>,

@@ -86,6 +86,8 @@ pub struct Basics {
     /// Rules of anonymous clients. Absent if anonymous clients are not admitted, or if a rule cannot be enforced,
     /// because it is then unknown what the rules were meant to restrict.
     pub anonymous: Option<Vec<access::Rule>>,
+    /// Connected clients that a change of access may cut without approval.
+    pub max_cut_clients: u32,
     /// Labels and annotations of all children. None if one of them is not valid.
     pub inherited: Metadata,
     /// Absent if the brokers log as they do by default.
@@ -120,6 +122,7 @@ pub fn basics(cluster: &MqttCluster, former: u32) -> Basics {
         builtin_alerts: cluster.spec.alerts.builtin,
         rotate_ca: meta.annotations.as_ref().and_then(|all| all.get(names::ANNOTATION_ROTATE_CA).cloned()),
         anonymous: anonymous(&cluster.spec, &mut Problems::default()),
+        max_cut_clients: cluster.spec.acl.max_impact.clients,
         inherited: metadata::inherited(&cluster.spec, &mut Problems::default()),
         logging: log_settings(&cluster.spec.logging),
         bans: bans::validate(&cluster.spec, &mut Problems::default()),
@@ -254,6 +257,7 @@ pub fn validate(cluster: &MqttCluster, defaults: &ImageDefaults) -> Result<Valid
     problems.expect(meta.uid.is_some(), "metadata.uid is missing: the API server sets it");
     check_size(spec, &mut problems);
     check_retained(spec, &mut problems);
+    problems.range("acl.maxImpact.clients", spec.acl.max_impact.clients, 100_000_000);
     let (requests, limits) = resources::validate("resources", &spec.resources, &mut problems);
     let validated = ValidatedCluster {
         name: meta.name.clone().unwrap_or_default(),

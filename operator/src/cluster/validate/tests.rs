@@ -66,6 +66,7 @@ fn a_manifest_that_no_api_server_saw_is_refused_in_sentences() {
         ("{mqtt: {rates: {connectionsPerAddress: 0}}}", "connectionsPerAddress must be between 1 and 100000"),
         ("{mqtt: {rates: {publishesPerClient: 1000001}}}", "publishesPerClient must be between 1 and 1000000"),
         ("{mqtt: {rates: {bytesPerClient: 0}}}", "bytesPerClient must be at least 1Ki"),
+        ("{acl: {maxImpact: {clients: 0}}}", "acl.maxImpact.clients must be between 1 and 100000000"),
         ("{bans: [{user: a}, {user: a, clientId: b}]}", "bans[1] must have exactly one of clientId, user and address"),
         ("{bans: [{address: 10.0.0.1/8}]}", "without bits beyond the prefix"),
         ("{bans: [{user: a, until: tomorrow}]}", "bans[0] has an end that is no time"),

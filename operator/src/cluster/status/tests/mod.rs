@@ -107,6 +107,7 @@ impl Case {
             last_rollout: self.last_rollout.clone(),
             projection: Some(projection),
             held: None,
+            held_rules: None,
             workload: None,
             revision: Some("r").filter(|_| !self.is_unseen),
             is_unseen: self.is_unseen,
