@@ -61,7 +61,9 @@ async fn discover(client: &Client) -> Result<Discovery, String> {
     let issuer = configuration.get("issuer").and_then(Value::as_str).ok_or("it names no issuer")?;
     // Not `jwks_uri`, which may lead out of the cluster.
     let set = get(client, "/openid/v1/jwks").await?;
-    set.pointer("/keys/0").ok_or("it has no key")?;
+    // Brokers verify no token with other keys, which must not replace the last ones.
+    let is_public = |key: &&Value| matches!(key.get("kty").and_then(Value::as_str), Some("RSA" | "EC" | "OKP"));
+    set.get("keys").and_then(Value::as_array).into_iter().flatten().find(is_public).ok_or("it has no public key")?;
     Ok(Discovery { issuer: issuer.to_owned(), keys: set.to_string() })
 }
 

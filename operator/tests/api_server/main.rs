@@ -21,6 +21,7 @@ mod guests;
 mod idle;
 mod impact;
 mod interruptions;
+mod issuer;
 mod leader;
 mod machines;
 mod manifests;
