@@ -40,9 +40,13 @@ impl MqttStr {
     ///
     /// # Errors
     /// Fails if the bytes are not well-formed UTF-8, contain U+0000 or are longer than [`MqttStr::MAX_LEN`].
+    #[inline]
     pub fn from_utf8(bytes: Bytes) -> Result<Self, TextError> {
-        let text = std::str::from_utf8(&bytes).map_err(|_| TextError::NotUtf8)?;
-        check(text)?;
+        // Nearly all text is ASCII, for which one pass is enough. Without an early exit it compares many bytes at a time.
+        let is_plain = bytes.iter().fold(true, |all, byte| all & matches!(byte, 1..=0x7f));
+        if !is_plain || bytes.len() > Self::MAX_LEN {
+            check(std::str::from_utf8(&bytes).map_err(|_| TextError::NotUtf8)?)?;
+        }
         Ok(Self(bytes))
     }
 

@@ -45,6 +45,7 @@ impl Reader {
         self.bytes.try_get_u8().map_err(|_| ends_early())
     }
 
+    #[inline]
     pub(crate) fn u16(&mut self) -> Result<u16, DecodeError> {
         self.bytes.try_get_u16().map_err(|_| ends_early())
     }
@@ -53,6 +54,7 @@ impl Reader {
         self.bytes.try_get_u32().map_err(|_| ends_early())
     }
 
+    #[inline]
     pub(crate) fn varint(&mut self) -> Result<u32, DecodeError> {
         let (value, len) = varint::read(&self.bytes)?.ok_or_else(ends_early)?;
         self.bytes.advance(len);
@@ -60,6 +62,7 @@ impl Reader {
     }
 
     /// Returns the next `len` bytes without a copy.
+    #[inline]
     pub(crate) fn take(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         if len > self.bytes.len() {
             return Err(ends_early());
@@ -68,16 +71,19 @@ impl Reader {
     }
 
     /// Reads binary data (1.5.6).
+    #[inline]
     pub(crate) fn binary(&mut self) -> Result<Bytes, DecodeError> {
         let len = self.u16()?;
         self.take(usize::from(len))
     }
 
     /// Reads a UTF-8 encoded string (1.5.4).
+    #[inline]
     pub(crate) fn text(&mut self) -> Result<MqttStr, DecodeError> {
         Ok(MqttStr::from_utf8(self.binary()?)?)
     }
 
+    #[inline]
     pub(crate) fn packet_id(&mut self) -> Result<PacketId, DecodeError> {
         let value = self.u16()?;
         PacketId::new(value).ok_or_else(|| protocol("MQTT-2.2.1-3", "packet identifier is zero"))

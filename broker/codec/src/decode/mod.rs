@@ -223,6 +223,7 @@ impl Decoder {
         }
     }
 
+    #[inline]
     fn packet(&mut self, first: u8, body: &mut Reader) -> Result<Packet, DecodeError> {
         let State::Open(version) = self.state else {
             let version = connect::version(body)?;

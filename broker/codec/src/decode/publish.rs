@@ -9,6 +9,7 @@ use crate::topic;
 use crate::wire::Reader;
 
 /// Decodes the packet. `flags` are the low four bits of the fixed header.
+#[inline]
 pub(super) fn decode(body: &mut Reader, flags: u8, context: Context) -> Result<Publish, DecodeError> {
     let (dup, retain) = (flags & 0x08 != 0, flags & 0x01 != 0);
     let qos = QoS::from_bits((flags >> 1) & 0x03).ok_or_else(|| malformed("MQTT-3.3.1-4", "qos is 3"))?;
@@ -41,6 +42,7 @@ fn check_topic(name: &MqttStr) -> Result<(), DecodeError> {
     Ok(())
 }
 
+#[inline]
 fn properties(body: &mut Reader, sender: Sender) -> Result<PublishProperties, DecodeError> {
     let mut found = PublishProperties::default();
     property::each(body, Users::Forwarded(&mut found.user_properties), |property| match property {
