@@ -23,6 +23,10 @@ const CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
 const CONNACK: [u8; 4] = [0x20, 2, 0, 0];
 /// Connections before the measurement, so that it does not count what a broker allocates once.
 const WARM_UP: u64 = 200;
+/// Connections from which on the steps in which tables and buffers grow hardly count.
+const MANY: u64 = 10_000;
+/// Bytes that each of fewer connections may take beyond the goal.
+const SLACK: u64 = 8 << 10;
 
 async fn log_in(io: &mut (impl AsyncRead + AsyncWrite + Unpin), has_web_socket: bool) -> Result<()> {
     if has_web_socket {
@@ -64,7 +68,8 @@ async fn an_idle_connection_holds_no_large_buffer_on_any_listener() -> Result<()
         let (others, after) = (open(count).await?, memory(pid, "RssAnon:")?);
         let each = after.saturating_sub(before) / count;
         println!("{protocol}: {each} bytes for each of {count} connections");
-        assert!(each < if has_tls { 28 << 10 } else { 16 << 10 }, "{protocol}: {each} bytes");
+        let most = if has_tls { 20 << 10 } else { 8 << 10 } + if count < MANY { SLACK } else { 0 };
+        assert!(each <= most, "{protocol}: {each} bytes");
         drop((first, others));
         local.stop().await?;
     }
