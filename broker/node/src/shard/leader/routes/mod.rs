@@ -43,7 +43,7 @@ pub(super) enum Step {
     /// The fence is committed, and meta is applied here up to it.
     Fenced,
     /// The change is committed.
-    Published(Changes),
+    Published,
     /// Every node that may hold a lease has applied the change with that number.
     Confirmed { order: u64, changes: Changes },
     /// Meta knows a later leader: this node must stop leading.
@@ -66,7 +66,7 @@ pub(super) struct Routes {
     order: u64,
     /// Access to meta.
     context: Arc<dyn LeaderContext>,
-    /// Routes in meta, including those of former leaders.
+    /// Routes in meta once the change in progress is committed, including those of former leaders.
     published: BTreeMap<Box<str>, Published>,
     /// QoS of each filter that all leased nodes are known to have at least.
     confirmed: HashMap<Box<str>, QoS>,
@@ -150,10 +150,7 @@ impl Routes {
                 let index = self.context.meta_applied();
                 self.confirm(order, stands, std::future::ready(Some(index)));
             }
-            Step::Published(changes) => {
-                self.publishing = false;
-                self.note_published(self.order, &changes);
-            }
+            Step::Published => self.publishing = false,
             Step::Confirmed { order, changes } => {
                 for (filter, qos) in changes {
                     // Skip a filter that was changed again: only its newest change confirms it.
@@ -202,14 +199,15 @@ impl Routes {
         }
         self.publishing = true;
         self.order += 1;
-        let command = Command::Routes { shard: self.shard, order: self.order, changes: changes.clone() };
-        let proposed = self.context.propose_meta(command);
+        // Before the commit, or the confirmation of an earlier change could still count.
+        self.note_published(self.order, &changes);
         let added: Changes = changes.iter().filter(|(_, qos)| qos.is_some()).cloned().collect();
+        let proposed = self.context.propose_meta(Command::Routes { shard: self.shard, order: self.order, changes });
         let (published, index) = tokio::sync::oneshot::channel();
         self.steps.push(Box::pin(async move {
             let Some(index) = proposed.await else { return Step::Refused };
             reply(published, index);
-            Step::Published(changes)
+            Step::Published
         }));
         if !added.is_empty() {
             self.confirm(self.order, added, async move { index.await.ok() });

@@ -269,3 +269,23 @@ fn an_unsubscribe_is_not_answered_before_the_subscribe_of_its_connection() {
     shard.confirm();
     assert_eq!(shard.ready(), 2);
 }
+
+#[test]
+fn a_confirmation_that_crosses_the_removal_of_its_route_is_void() {
+    let world = World::new();
+    let mut shard = Shard::led(&world, 0);
+    shard.commit();
+    shard.confirm();
+    shard.subscribe("a");
+    shard.commit();
+    shard.unsubscribe("a");
+    assert_eq!(shard.ready(), 1);
+    // The removal is proposed and not committed.
+    shard.confirm();
+    shard.commit();
+    shard.subscribe("a");
+    assert_eq!((shard.ready(), world.has_route("a")), (0, false));
+    shard.commit();
+    shard.confirm();
+    assert_eq!(shard.ready(), 1);
+}
