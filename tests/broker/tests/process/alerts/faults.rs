@@ -11,6 +11,7 @@ use covey_operator::scrape;
 use covey_tests::client::{Client, Options};
 use covey_tests::local::Local;
 use covey_tests::{Result, wait};
+use futures::future::join_all;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use tokio::time::sleep;
 
@@ -218,11 +219,17 @@ pub(super) async fn by_faults(tester: &Tester<'_>, watch: &Watch) -> Result<()> 
         until_firing(watch, hung, pending()).await?;
         drop(hangs);
         wait::until("all brokers serve", Duration::from_secs(30), async || all_ready(local).await).await?;
-        until_firing(watch, leaders, short_hangs(local)).await?;
+        let late = async {
+            tokio::select! {
+                ended = short_hangs(local) => ended,
+                () = late_messages(tester) => Ok(()),
+            }
+        };
+        until_firing(watch, leaders, Box::pin(late)).await?;
         let killed = async {
             tokio::select! {
                 ended = kills(local) => ended,
-                ((), ()) = async { tokio::join!(listener(tester), speaker(tester)) } => Ok(()),
+                ((), ()) = async { tokio::join!(listener(tester, 1), speaker(tester)) } => Ok(()),
             }
         };
         until_firing(watch, restarts, killed).await?;
@@ -273,11 +280,28 @@ async fn traffic(tester: &Tester<'_>, broker: usize) {
     }
 }
 
-/// Receives messages on broker 1 whenever that runs.
-async fn listener(tester: &Tester<'_>) {
-    let options = Options { clean_start: true, ..tester.options("listener") };
+/// Publishes to a transient session on each broker, so that messages wait for as long as any broker hangs. A publisher of
+/// [`traffic`] waits only for an election and has one message at a time, which is too little for the 99th percentile.
+async fn late_messages(tester: &Tester<'_>) {
+    let publisher = async |number: usize| {
+        let options = Options { clean_start: true, ..tester.options(&format!("late-{number}")) };
+        loop {
+            if let Ok((mut client, _)) = Client::open(&tester.local.address(number % 3), &options).await {
+                while client.publish("t/listener", "x").await.is_ok() {
+                    sleep(Duration::from_millis(300)).await;
+                }
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::join!(join_all((0..3).map(|broker| listener(tester, broker))), join_all((0..18).map(publisher)));
+}
+
+/// Receives messages on a broker whenever that runs.
+async fn listener(tester: &Tester<'_>, broker: usize) {
+    let options = Options { clean_start: true, ..tester.options(&format!("listener-{broker}")) };
     loop {
-        if let Ok((mut client, _)) = Client::open(&tester.local.address(1), &options).await
+        if let Ok((mut client, _)) = Client::open(&tester.local.address(broker), &options).await
             && client.subscribe("t/listener").await.is_ok()
         {
             client.closed(Duration::MAX).await.ok();
