@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use covey_contract::access::{Action, Document, Effect, Rule, User, checksum};
+use covey_contract::access::{Action, Document, Effect, OnDenial, Rule, User, checksum};
 
 use super::{Affected, Candidate, Outcome, Projection};
 use crate::cluster::nodes::Node;
@@ -43,8 +43,10 @@ struct Cut<'a> {
 
 impl<'a> Cut<'a> {
     /// Returns `None` if the user loses nothing, or if the former entry is that of another object, whose rules it must not get.
+    /// Also for a guest, which could otherwise keep a deny of the cluster's owner waiting by opening connections.
     fn of(candidate: &Candidate, previous: &'a Document, projection: &'a Projection) -> Option<Self> {
-        let name = projection.changed.contains(&candidate.object).then_some(&candidate.username)?;
+        let counts = projection.changed.contains(&candidate.object) && !candidate.is_guest();
+        let name = counts.then_some(&candidate.username)?;
         let (before, after): (&User, &User) = (previous.user(name)?, projection.document.user(name)?);
         let has_other_ids = after.client_id_pattern.is_some() && after.client_id_pattern != before.client_id_pattern;
         let keeps_rights = are_within(Effect::Allow, &before.rules, &after.rules)
@@ -64,6 +66,7 @@ fn are_within(effect: Effect, rules: &[Rule], others: &[Rule]) -> bool {
     let is_within = |rule: &Rule, action: &Action, topic: &str| {
         others.iter().any(|other| {
             other.effect == effect
+                && severity(other) >= severity(rule)
                 && other.actions.contains(action)
                 && other.max_qos.unwrap_or(2) >= rule.max_qos.unwrap_or(2)
                 && (other.retain.is_none() || other.retain == rule.retain)
@@ -72,6 +75,15 @@ fn are_within(effect: Effect, rules: &[Rule], others: &[Rule]) -> bool {
     };
     let mut changed = rules.iter().filter(|rule| rule.effect == effect && !others.contains(rule));
     changed.all(|rule| rule.actions.iter().all(|action| rule.topics.iter().all(|topic| is_within(rule, action, topic))))
+}
+
+/// Orders rules by how readily they end a connection.
+fn severity(rule: &Rule) -> u8 {
+    match rule.on_denial {
+        Some(OnDenial::Ignore) => 0,
+        None => 1,
+        Some(OnDenial::Disconnect) => 2,
+    }
 }
 
 /// Returns whether two filters are the same, or the first is a beginning of the second with `/#` behind it.
@@ -236,6 +248,9 @@ pub(super) mod tests {
             (instead(rule("a/#")), false),
             (with(&[allowed.clone(), deny("x/y")]), false),
             (Candidate { uid: Some("another".into()), ..with(&[]) }, false),
+            (with(&[allowed.clone(), Rule { on_denial: Some(OnDenial::Ignore), ..denied.clone() }]), false),
+            (with(&[allowed.clone(), Rule { on_denial: Some(OnDenial::Disconnect), ..denied.clone() }]), true),
+            (Candidate { object: "guest/a".into(), ..with(&[]) }, false),
             (with(&[]), true),
             (instead(rule("a/b/c/#")), true),
             (instead(Rule { actions: vec![Action::Subscribe], ..allowed.clone() }), true),

@@ -352,6 +352,11 @@ impl Candidate {
         }
     }
 
+    /// Returns whether the object is in another namespace than the cluster.
+    fn is_guest(&self) -> bool {
+        crate::user::guest::split(&self.object).0.is_some_and(|namespace| !namespace.is_empty())
+    }
+
     /// Returns whether an entry with the same user name was made for this object. Another object that has taken over the
     /// name must get neither rules nor password of the former one. An entry of an earlier version names no object.
     fn is_object_of(&self, entry: &User) -> bool {

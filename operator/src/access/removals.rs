@@ -30,6 +30,8 @@ pub(crate) struct Removals {
     held: BTreeSet<String>,
     /// Names of the removed users that are counted already. They stay in the document until it is recorded without them.
     counted: BTreeSet<String>,
+    /// Names of the guests in the last pass. Their clients do not count: a guest could otherwise hold up all removals.
+    guests: BTreeSet<String>,
     /// Whether `held` is known: it is not after a start of the operator.
     is_known: bool,
     /// Number of users that were removed together, held ones included.
@@ -61,6 +63,8 @@ impl Removals {
         Terms { impact, approved, was_held }: Terms<'_>,
         now: Instant,
     ) -> Option<HeldRemoval> {
+        let guests = present.iter().filter(|user| user.is_guest()).map(|user| user.username.clone()).collect();
+        let guests = std::mem::replace(&mut self.guests, guests);
         let present: BTreeSet<&str> = present.iter().map(|user| user.username.as_str()).collect();
         let is_absent = |user: &&SharedUser| !user.name.is_empty() && !present.contains(user.name.as_str());
         let gone: Vec<&SharedUser> = previous.without_groups().filter(is_absent).collect();
@@ -71,7 +75,8 @@ impl Removals {
         }
         self.held.retain(|name| names.contains(name));
         let more = names.difference(&self.counted).count();
-        let clients = impact.clients(names.difference(&self.counted).map(String::as_str));
+        let clients =
+            impact.clients(names.difference(&self.counted).filter(|name| !guests.contains(*name)).map(String::as_str));
         self.counted.clone_from(&names);
         if more > 0 {
             self.count(more, clients, previous.without_groups().count(), now);
@@ -192,6 +197,16 @@ mod tests {
         assert_eq!((second.users.len(), cluster.document.users.len()), (18, 80), "another was deleted meanwhile");
         assert_eq!(cluster.pass(Some(&second.revision), false), None);
         assert_eq!(cluster.document.users.len(), 62);
+    }
+
+    #[test]
+    fn the_clients_of_a_guest_hold_up_no_removal() {
+        let mut cluster = Cluster::new(3);
+        cluster.nodes = vec![node(&[("u0", 51), ("u1", 51)])];
+        Arc::make_mut(&mut cluster.present[0]).object = "guest/u0".into();
+        assert_eq!(cluster.pass(None, false), None);
+        assert_eq!(cluster.delete(1, None), None);
+        assert_eq!(cluster.delete(1, None).unwrap().users, ["u1"]);
     }
 
     #[test]

@@ -179,7 +179,8 @@ impl Certificate {
     /// Returns how many certificates of connected clients the present files refuse, of those that other files have accepted.
     fn verify_clients(&self) -> usize {
         self.0.clients.prune();
-        let used = self.0.slots.iter().find_map(Slot::used).filter(|used| used.lists.problem().is_none());
+        // A list that has ended is judged for each chain, so that the lists of other authorities still count.
+        let used = self.0.slots.iter().find_map(Slot::used).filter(|used| !used.lists.is_forged);
         used.map_or(0, |used| self.0.clients.verify(&used.trust, UnixTime::now()))
     }
 

@@ -12,7 +12,7 @@ pub(super) struct Lists {
     /// Earliest end of a list; `None` without lists.
     end: Option<ASN1Time>,
     /// Whether a list names a trusted authority that has not signed it.
-    is_forged: bool,
+    pub(super) is_forged: bool,
 }
 
 impl Lists {
