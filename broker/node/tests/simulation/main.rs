@@ -34,7 +34,7 @@ use covey_log::segment;
 use tempfile::TempDir;
 
 /// Seeds that run unless `COVEY_SEEDS` names others.
-const SEEDS: Range<u64> = 0..3;
+const SEEDS: Range<u64> = 0..8;
 /// Real time after which the process of a seed is ended, as `timeout` reads it.
 const TIME_LIMIT: &str = "10m";
 
