@@ -90,6 +90,10 @@ async fn it_survives_while_snapshots_and_purges_run() {
     cluster.segment_bytes = 64 << 10;
     cluster.form().await;
     let cluster = under_load(cluster, 4).await;
+    // A node that was stopped between a snapshot and its purge waits for the next snapshot.
+    for sequence in 1..=60 {
+        cluster.write(GROUP, command(17, sequence, 200)).await;
+    }
     for (id, node) in &cluster.nodes {
         eventually(&format!("node {id} purged nothing"), || node.cluster.status(GROUP).purged > 0).await;
         let status = node.cluster.status(GROUP);
@@ -106,6 +110,9 @@ async fn a_leader_that_is_gone_is_replaced_before_the_election_timeout() {
     cluster.form().await;
     cluster.write(GROUP, command(1, 1, 0)).await;
     let old = cluster.leader(GROUP).await;
+    cluster.converged(GROUP).await;
+    let is_watched = || (1..=3).all(|id| id == old || cluster.net.watching.read().contains(&(id, old)));
+    eventually("the followers do not watch the leader", is_watched).await;
     cluster.net.cut(old);
     let new = cluster.leader_where(GROUP, |id| id != old);
     timeout(Duration::from_secs(7), new).await.expect("the voters waited for the election timeout");

@@ -26,6 +26,8 @@ pub(crate) struct Net {
     cut: RwLock<BTreeSet<u64>>,
     /// Pairs of nodes: the first one's connection for watching the second one has ended, all others work.
     pub(crate) unwatched: RwLock<BTreeSet<(u64, u64)>>,
+    /// Pairs whose first node has begun to watch its connection to the second.
+    pub(crate) watching: RwLock<BTreeSet<(u64, u64)>>,
     pub(crate) snapshots_sent: AtomicUsize,
     /// Number of times that a node asked for a channel to another one.
     pub(crate) asked: AtomicUsize,
@@ -82,6 +84,7 @@ impl Channels for Wire {
             if !self.watches(node) {
                 return Err("not reachable".into());
             }
+            self.net.watching.write().insert((self.node, node.get()));
             while self.watches(node) {
                 sleep(Duration::from_millis(10)).await;
             }
