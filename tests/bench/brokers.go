@@ -3,12 +3,23 @@ package main
 import (
 	"crypto/tls"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"time"
+)
+
+const (
+	nameMosquitto = "Mosquitto"
+	nameNats      = "NATS"
+	nameRumqttd   = "rumqttd"
+	nameNow       = "Covey"
+	nameBefore    = "Covey before"
+	oneNode       = ", 1 node"
+	threeNodes    = ", 3 nodes"
 )
 
 // The largest window of a case, configured in brokers that limit the messages in flight to a subscriber.
@@ -27,16 +38,19 @@ type programs struct {
 // candidate is a broker in one configuration.
 type candidate struct {
 	name  string
-	start func(directory string, port int) (*running, error)
+	start starter
 }
 
+// starter starts a broker that may use the directory, the port and the nine ports after it.
+type starter func(directory string, port int) (*running, error)
+
 func (p programs) candidates() []candidate {
-	all := []candidate{{"Mosquitto", p.startMosquitto}}
+	all := []candidate{{nameMosquitto, p.startMosquitto}}
 	if p.nats != "" {
-		all = append(all, candidate{"NATS JetStream", p.startNats("2m")}, candidate{"NATS, sync always", p.startNats("always")})
+		all = append(all, candidate{nameNats + oneNode, p.startNats(1)}, candidate{nameNats + threeNodes, p.startNats(3)})
 	}
 	if p.rumqttd != "" {
-		all = append(all, candidate{"rumqttd", p.startRumqttd})
+		all = append(all, candidate{nameRumqttd, p.startRumqttd})
 	}
 	if p.covey == "" {
 		return all
@@ -56,9 +70,9 @@ func (p programs) candidates() []candidate {
 // binaries returns the present binary, and before it the earlier one, if there is one. A round that is turned has the
 // opposite order, because a machine is faster or slower for minutes.
 func (p programs) binaries(nodes int, turned bool) []candidate {
-	suffix := fmt.Sprintf(", %d nodes", nodes)
+	suffix := threeNodes
 	if nodes == 1 {
-		suffix = ", 1 node"
+		suffix = oneNode
 	}
 	now := candidate{nameNow + suffix, p.startCovey(nodes)}
 	if p.before == "" {
@@ -77,7 +91,7 @@ func single(name, directory string, port int, who account, program string, argum
 		return nil, err
 	}
 	b := &running{name: name, addresses: []string{fmt.Sprintf("127.0.0.1:%d", port)}, who: who,
-		pids: []int{command.Process.Pid}, main: command}
+		pids: []int{command.Process.Pid}, commands: []*exec.Cmd{command}}
 	if err := b.awaitListening(); err != nil {
 		_ = b.stop()
 		return nil, fmt.Errorf("%w; its output: %s", err, tail(directory))
@@ -107,25 +121,54 @@ func (p programs) startMosquitto(directory string, port int) (*running, error) {
 	if err != nil {
 		return nil, err
 	}
-	return single("Mosquitto", directory, port, bench, p.mosquitto, "-c", config)
+	return single(nameMosquitto, directory, port, bench, p.mosquitto, "-c", config)
 }
 
-func (p programs) startNats(sync string) func(string, int) (*running, error) {
+// startNats starts servers with JetStream, which syncs every two minutes. Each server has a replica of every stream.
+func (p programs) startNats(nodes int) starter {
 	return func(directory string, port int) (*running, error) {
-		config, err := write(directory, "nats.conf",
-			"server_name: bench", fmt.Sprintf("listen: 127.0.0.1:%d", port+1),
-			fmt.Sprintf("jetstream { store_dir: %q, sync_interval: %s }", filepath.Join(directory, "data"), sync),
-			fmt.Sprintf("authorization { user: %s, password: %s }", bench.user, bench.password),
-			fmt.Sprintf("mqtt { listen: \"127.0.0.1:%d\" }", port))
-		if err != nil {
-			return nil, err
+		b := &running{name: nameNats, who: bench}
+		for n := range nodes {
+			own := filepath.Join(directory, fmt.Sprint(n))
+			if err := os.Mkdir(own, 0o700); err != nil {
+				return nil, err
+			}
+			config, err := write(own, "nats.conf", natsConfig(own, port, n, nodes)...)
+			if err != nil {
+				return nil, err
+			}
+			command, err := launch(own, p.nats, "-c", config)
+			if err != nil {
+				return nil, errors.Join(err, b.stop())
+			}
+			b.addresses = append(b.addresses, fmt.Sprintf("127.0.0.1:%d", port+n))
+			b.pids, b.commands = append(b.pids, command.Process.Pid), append(b.commands, command)
 		}
-		return single("NATS", directory, port, bench, p.nats, "-c", config)
+		return b, b.awaitListening()
 	}
 }
 
+// natsConfig returns the configuration of server n. Three ports each are for MQTT, for NATS and for the cluster.
+func natsConfig(directory string, port, n, nodes int) []string {
+	lines := []string{
+		fmt.Sprintf("server_name: bench-%d", n), fmt.Sprintf("listen: 127.0.0.1:%d", port+3+n),
+		fmt.Sprintf("jetstream { store_dir: %q }", filepath.Join(directory, "data")),
+		fmt.Sprintf("authorization { user: %s, password: %s }", bench.user, bench.password),
+		// A session may have 65,535 messages pending over all its subscriptions.
+		fmt.Sprintf(`mqtt { listen: "127.0.0.1:%d", stream_replicas: %d, max_ack_pending: %d }`, port+n, nodes, mostInflight),
+	}
+	if nodes == 1 {
+		return lines
+	}
+	var routes []string
+	for other := range nodes {
+		routes = append(routes, fmt.Sprintf(`"nats://127.0.0.1:%d"`, port+6+other))
+	}
+	return append(lines, fmt.Sprintf(`cluster { name: bench, listen: "127.0.0.1:%d", routes: [%s] }`, port+6+n, strings.Join(routes, ", ")))
+}
+
 func (p programs) startRumqttd(directory string, port int) (*running, error) {
-	return single("rumqttd", directory, port, account{}, p.rumqttd, fmt.Sprint(port+1), fmt.Sprint(port))
+	return single(nameRumqttd, directory, port, account{}, p.rumqttd, fmt.Sprint(port+1), fmt.Sprint(port))
 }
 
 // manifest is a cluster with default settings and one user who may do everything under bench/.
@@ -163,7 +206,7 @@ type coveyReport struct {
 	}
 }
 
-func (p programs) startCovey(replicas int) func(string, int) (*running, error) {
+func (p programs) startCovey(replicas int) starter {
 	return func(directory string, port int) (*running, error) {
 		return p.startLocal(directory, port, fmt.Sprintf(manifest, replicas), nil)
 	}
@@ -180,7 +223,7 @@ func (p programs) startLocal(directory string, port int, text string, config *tl
 	if err != nil {
 		return nil, err
 	}
-	b := &running{name: "Covey", main: command}
+	b := &running{name: nameNow, commands: []*exec.Cmd{command}}
 	if err := b.readReport(filepath.Join(data, "connect.json")); err != nil {
 		_ = b.stop()
 		return nil, fmt.Errorf("%w; its output: %s", err, tail(directory))

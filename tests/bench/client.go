@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"bytes"
 	"crypto/tls"
 	"encoding/binary"
 	"errors"
@@ -17,7 +18,11 @@ const (
 	typeConnack    = 2
 	typePublish    = 3
 	typePuback     = 4
+	typePubrec     = 5
+	typePubrel     = 6
+	typePubcomp    = 7
 	typeSuback     = 9
+	retainFlag     = 1
 	bufferSize     = 64 << 10
 	connectTimeout = 10 * time.Second
 	keepAlive      = 3600 // s
@@ -62,7 +67,9 @@ func dial(address, source, id string, clean bool, who account) (*client, error) 
 
 // grow replaces the buffers by large ones, for connections under load. Idle connections are many and keep small ones.
 func (c *client) grow() {
-	c.in = bufio.NewReaderSize(c.conn, bufferSize)
+	// A resumed session gets messages right behind the CONNACK.
+	buffered, _ := c.in.Peek(c.in.Buffered())
+	c.in = bufio.NewReaderSize(io.MultiReader(bytes.NewReader(buffered), c.conn), bufferSize)
 	c.out = bufio.NewWriterSize(c.conn, bufferSize)
 }
 
@@ -112,13 +119,13 @@ func (c *client) subscribe(filter string, qos byte) error {
 	return nil
 }
 
-// publish writes a PUBLISH into the buffer. The identifier is used only at QoS 1.
-func (c *client) publish(topic string, qos byte, identifier uint16, payload []byte) error {
-	length := 2 + len(topic) + len(payload)
+// publish writes a PUBLISH into the buffer. `flags` are those of its first byte. The identifier is used only above QoS 0.
+func (c *client) publish(topic string, flags byte, identifier uint16, payload []byte) error {
+	qos, length := flags>>1, 2+len(topic)+len(payload)
 	if qos > 0 {
 		length += 2
 	}
-	c.outBody = append(c.outBody[:0], 0x30|qos<<1)
+	c.outBody = append(c.outBody[:0], typePublish<<4|flags)
 	c.outBody = binary.AppendUvarint(c.outBody, uint64(length))
 	c.outBody = str(c.outBody, topic)
 	if qos > 0 {
@@ -129,9 +136,52 @@ func (c *client) publish(topic string, qos byte, identifier uint16, payload []by
 	return err
 }
 
-func (c *client) puback(identifier uint16) error {
-	_, err := c.out.Write([]byte{typePuback << 4, 2, byte(identifier >> 8), byte(identifier)})
-	return err
+// acknowledge writes PUBACK, PUBREC, PUBREL or PUBCOMP into the buffer. The next flush returns an error of the write.
+func (c *client) acknowledge(kind byte, identifier uint16) {
+	first := kind << 4
+	if kind == typePubrel {
+		first |= 2
+	}
+	_, _ = c.out.Write(append(c.out.AvailableBuffer(), first, 2, byte(identifier>>8), byte(identifier)))
+}
+
+// flushIfIdle sends what was written, unless a further packet can be read at once.
+func (c *client) flushIfIdle() error {
+	if c.in.Buffered() > 0 {
+		return nil
+	}
+	return c.out.Flush()
+}
+
+// receive returns the payload of the next message, and answers it and every PUBREL before it.
+func (c *client) receive() ([]byte, error) {
+	for {
+		kind, flags, body, err := c.read()
+		if err != nil {
+			return nil, err
+		}
+		if kind == typePubrel && len(body) == 2 {
+			c.acknowledge(typePubcomp, binary.BigEndian.Uint16(body))
+			if err := c.flushIfIdle(); err != nil {
+				return nil, err
+			}
+			continue
+		}
+		if kind != typePublish {
+			return nil, fmt.Errorf("a subscriber received packet type %d", kind)
+		}
+		identifier, payload, err := parsePublish(flags, body)
+		if err != nil {
+			return nil, err
+		}
+		switch flags >> 1 & 3 {
+		case 1:
+			c.acknowledge(typePuback, identifier)
+		case 2:
+			c.acknowledge(typePubrec, identifier)
+		}
+		return payload, c.flushIfIdle()
+	}
 }
 
 // disconnect sends DISCONNECT, closes the sending side, and waits until the broker has closed the connection.

@@ -2,20 +2,16 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"slices"
 	"strings"
-)
-
-const (
-	nameNow    = "Covey"
-	nameBefore = "Covey before"
 )
 
 // comparison has, for one case and number of nodes, the medians over all rounds of the present binary relative to the
 // earlier one.
 type comparison struct {
 	name, nodes string
-	rate, cpu   float64 // 1 is unchanged; cpu is 0 for cases without it
+	rate, cpu   float64 // 1 is unchanged; cpu is NaN for cases without it
 	rounds      int
 }
 
@@ -23,40 +19,38 @@ type comparison struct {
 func (t *table) compare() []comparison {
 	var all []comparison
 	for _, name := range t.cases {
-		for _, nodes := range []string{", 1 node", ", 3 nodes"} {
-			now, before := t.medians(name, nameNow+nodes), t.medians(name, nameBefore+nodes)
-			if now.rounds == 0 || before.rounds == 0 || before.rate == 0 {
-				continue
+		for _, nodes := range []string{oneNode, threeNodes} {
+			ratio := func(of func(outcome) float64) float64 {
+				return t.median(name, nameNow+nodes, of) / t.median(name, nameBefore+nodes, of)
 			}
-			c := comparison{name: name, nodes: strings.TrimPrefix(nodes, ", "), rate: now.rate / before.rate, rounds: now.rounds}
-			if before.cpu > 0 {
-				c.cpu = now.cpu / before.cpu
+			rounds := len(t.figures(name, nameNow+nodes, rate))
+			if c := (comparison{name, strings.TrimPrefix(nodes, ", "), ratio(rate), ratio(cpu), rounds}); !math.IsNaN(c.rate) {
+				all = append(all, c)
 			}
-			all = append(all, c)
 		}
 	}
 	return all
 }
 
-type medians struct {
-	rate, cpu float64
-	rounds    int
-}
-
-func (t *table) medians(name, broker string) medians {
-	var rates, cpus []float64
+// figures returns a figure of each round in which the broker ran the case.
+func (t *table) figures(name, broker string, of func(outcome) float64) []float64 {
+	var all []float64
 	for _, r := range t.rows[name] {
-		if r.broker == broker && r.result.Rate > 0 {
-			rates = append(rates, r.result.Rate)
-			cpus = append(cpus, float64(r.result.CPU))
+		if r.broker == broker && !r.failed {
+			all = append(all, of(r.result))
 		}
 	}
-	return medians{median(rates), median(cpus), len(rates)}
+	return all
+}
+
+// median returns the median of the figures; NaN if there is none.
+func (t *table) median(name, broker string, of func(outcome) float64) float64 {
+	return median(t.figures(name, broker, of))
 }
 
 func median(values []float64) float64 {
 	if len(values) == 0 {
-		return 0
+		return math.NaN()
 	}
 	sorted := slices.Sorted(slices.Values(values))
 	middle := len(sorted) / 2

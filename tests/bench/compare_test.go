@@ -1,6 +1,8 @@
 package main
 
 import (
+	"math"
+	"slices"
 	"testing"
 	"time"
 )
@@ -34,5 +36,25 @@ func TestEachRoundTurnsTheOrderOfTheBinaries(t *testing.T) {
 		if names[i] != want[i] {
 			t.Fatal(names)
 		}
+	}
+}
+
+func TestAGoalIsMetOnlyOnTheRightSideOfItsBound(t *testing.T) {
+	var all table
+	all.add(nameMosquitto, caseDurable, 1, outcome{Rate: 100}, nil)
+	all.add(nameNow+oneNode, caseDurable, 1, outcome{Rate: 200}, nil)
+	all.add(nameNow+threeNodes, caseDurable, 1, outcome{Rate: 99}, nil)
+	all.add(nameNow+threeNodes, caseKilled, 1, outcome{Max: 100 * time.Millisecond}, nil)
+	all.add(nameNow+threeNodes, caseKilled, 1, outcome{Max: 100 * time.Millisecond}, nil)
+	all.add(nameNow+threeNodes, caseKilled, 1, outcome{Max: 600 * time.Millisecond}, nil)
+	all.add(nameNow+threeNodes, casePaused, 1, outcome{Max: 600 * time.Millisecond}, nil)
+	var verdicts []bool
+	for _, g := range all.goals() {
+		if !math.IsNaN(g.figure) {
+			verdicts = append(verdicts, g.isMet())
+		}
+	}
+	if !slices.Equal(verdicts, []bool{true, false, false, true}) {
+		t.Fatal(verdicts)
 	}
 }

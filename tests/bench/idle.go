@@ -1,8 +1,9 @@
 package main
 
 import (
+	"errors"
 	"fmt"
-	"sync"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -10,51 +11,48 @@ import (
 // idleTime is the time over which CPU time is measured while the connections are idle.
 const idleTime = 3 * time.Second
 
-// connectRate connects and disconnects with CleanSession 1 from several workers in parallel, until the time has passed
-// or `most` connections were made.
-func connectRate(b *running, workers, most int, duration time.Duration) (outcome, error) {
-	var (
-		wg    sync.WaitGroup
-		mu    sync.Mutex
-		all   []int64
-		first error
-		taken atomic.Int64
-	)
-	start := time.Now()
-	for w := range workers {
-		wg.Go(func() {
-			var mine []int64
-			var err error
-			for err == nil && taken.Add(1) <= int64(most) && time.Since(start) < duration {
-				var took time.Duration
-				took, err = connectOnce(b, workers, w, len(mine))
-				mine = append(mine, int64(took))
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			all = append(all, mine...)
-			if first == nil {
-				first = err
-			}
-		})
-	}
-	wg.Wait()
-	elapsed := time.Since(start)
-	o := outcome{Rate: float64(len(all)) / elapsed.Seconds(), Delivered: len(all)}
-	o.P50, o.P99 = percentiles(all)
-	return o, first
+// mostConnects bounds a case, so that ports do not run out.
+const mostConnects = 10_000
+
+// connects is a case in which several workers connect and disconnect, each time with a new client id.
+type connects struct {
+	name    string
+	workers int
+	durable bool // whether each client opens a durable session and subscribes
 }
 
-// connectOnce returns the time from the start of the TCP connection to the CONNACK.
-func connectOnce(b *running, workers, w, n int) (time.Duration, error) {
-	start := time.Now()
-	source := fmt.Sprintf("127.0.%d.%d", workers%250, w+1)
-	c, err := dial(b.address(w+n), source, fmt.Sprintf("connect-%d-%d-%d", workers, w, n), true, b.who)
+// run ends when the time has passed or mostConnects connections were made.
+func (c connects) run(b *running, duration time.Duration) (outcome, error) {
+	var taken atomic.Int64
+	latencies, start := make([][]int64, c.workers), time.Now()
+	took, err := together(c.workers, func(w int) error {
+		for taken.Add(1) <= mostConnects && time.Since(start) < duration {
+			took, err := c.once(b, w, len(latencies[w]))
+			if err != nil {
+				return err
+			}
+			latencies[w] = append(latencies[w], int64(took))
+		}
+		return nil
+	})
+	all := slices.Concat(latencies...)
+	o := counted(len(all), took)
+	o.note(all)
+	return o, err
+}
+
+// once returns the time from the start of the TCP connection to the last answer.
+func (c connects) once(b *running, w, n int) (time.Duration, error) {
+	start, id := time.Now(), fmt.Sprintf("%s-%d-%d", c.name, w, n)
+	client, err := dial(b.address(w+n), fmt.Sprintf("127.0.%d.%d", c.workers, w+1), id, !c.durable, b.who)
 	if err != nil {
 		return 0, err
 	}
+	if c.durable {
+		err = client.subscribe("bench/sessions/"+id, 1)
+	}
 	took := time.Since(start)
-	return took, c.disconnect()
+	return took, errors.Join(err, client.disconnect())
 }
 
 // idle returns the growth of the broker's resident memory per connection in bytes, summed over its processes, and the

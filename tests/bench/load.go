@@ -12,42 +12,47 @@ import (
 )
 
 const (
-	payloadSize = 128
+	payloadSize = 256
 	warmUp      = 500 * time.Millisecond
 	// Time without progress after which outstanding messages count as lost.
 	stall = 5 * time.Second
 )
 
 // load is one case: lanes of one publisher and some subscribers, each lane with its own topic. A lane has at most
-// window messages outstanding: a message is done when every subscriber of the lane has it and, at QoS 1, the publisher
-// has its acknowledgement. Queues therefore stay short, and latency does not include the time in a growing backlog.
+// window messages outstanding: a message is done when every subscriber of the lane has it and, above QoS 0, the publisher
+// has its last acknowledgement. Queues therefore stay short, and latency does not include the time in a growing backlog.
 type load struct {
 	name        string
 	qos         byte
 	clean       bool
 	lanes       int
-	subscribers int
+	subscribers int  // of each lane
+	fanIn       bool // whether all lanes have the same subscribers
 	window      int
+	rate        int           // messages a second of all lanes together; 0 is as many as the window allows
+	patience    time.Duration // in addition to stall
 }
 
 // outcome is the result of a case.
 type outcome struct {
-	Rate       float64       // deliveries a second
-	P50, P99   time.Duration // from before the PUBLISH is written until a subscriber has read it
-	Published  int
-	Delivered  int
-	Lost       int // acknowledged at QoS 1, or sent at QoS 0, and not delivered; summed over the subscribers
-	Unacked    int
-	Duplicates int
-	CPU        time.Duration // of the broker's processes, per delivery
-	Fsyncs     float64
-	FsyncMean  time.Duration
+	Rate          float64       // deliveries a second
+	P50, P99, Max time.Duration // from before the PUBLISH is written until a subscriber has read it
+	Published     int
+	Delivered     int
+	Lost          int // acknowledged, or sent at QoS 0, and not delivered; summed over the subscribers
+	Unacked       int
+	Duplicates    int
+	CPU           time.Duration // of the broker's processes, per delivery
+	Fsyncs        float64
+	FsyncMean     time.Duration
 }
 
 type lane struct {
 	load      load
+	number    int
 	topic     string
 	publisher *client
+	writing   sync.Mutex // locked to write to the publisher, since readAcks sends PUBREL
 	receivers []*receiver
 	slots     chan uint16    // free slots
 	left      []atomic.Int32 // per slot: number of deliveries and acknowledgements that are outstanding
@@ -59,85 +64,106 @@ type lane struct {
 // receiver is one subscriber. Only its goroutine may use its fields until that has ended.
 type receiver struct {
 	client     *client
-	lane       *lane
-	seen       []bool // by number
+	seen       [][]bool // by lane and number
 	latencies  []int64
 	duplicates int
 	err        error
 }
 
 func (l load) run(b *running, duration time.Duration) (outcome, error) {
-	lanes := make([]*lane, l.lanes)
-	for n := range lanes {
-		made, err := l.connect(b, n)
-		if err != nil {
-			return outcome{}, err
-		}
-		lanes[n] = made
+	return l.runBeside(b, duration, func() {})
+}
+
+// runBeside runs the case, and calls `beside` at the end of the warm-up.
+func (l load) runBeside(b *running, duration time.Duration, beside func()) (outcome, error) {
+	lanes, receivers, err := l.connect(b)
+	if err != nil {
+		return outcome{}, err
 	}
 	from := time.Now().Add(warmUp)
 	until := from.Add(duration)
 	var publishers, readers sync.WaitGroup
+	for _, r := range receivers {
+		readers.Go(func() { r.err = r.read(lanes, from.UnixNano(), until.UnixNano()) })
+	}
 	errs := make([]error, len(lanes))
 	for n, ln := range lanes {
-		for _, r := range ln.receivers {
-			readers.Go(func() { r.err = r.read(from.UnixNano(), until.UnixNano()) })
-		}
 		if l.qos > 0 {
 			readers.Go(ln.readAcks)
 		}
 		publishers.Go(func() { errs[n] = ln.write(until) })
 	}
+	time.Sleep(warmUp)
+	beside()
 	publishers.Wait()
 	for _, ln := range lanes {
 		ln.publisher.socket.Close()
-		for _, r := range ln.receivers {
-			r.client.socket.Close()
-		}
+	}
+	for _, r := range receivers {
+		r.client.socket.Close()
 	}
 	readers.Wait()
-	for _, ln := range lanes {
-		for _, r := range ln.receivers {
-			if !errors.Is(r.err, net.ErrClosed) {
-				errs = append(errs, r.err)
-			}
+	for _, r := range receivers {
+		if !errors.Is(r.err, net.ErrClosed) {
+			errs = append(errs, r.err)
 		}
 	}
-	return collect(lanes, duration), errors.Join(errs...)
+	return collect(lanes, receivers, duration), errors.Join(errs...)
 }
 
-// connect opens the connections of a lane. Publisher and first subscriber use different nodes if there are several.
-func (l load) connect(b *running, n int) (*lane, error) {
-	ln := &lane{load: l, topic: fmt.Sprintf("bench/%s/%d", l.name, n), slots: make(chan uint16, l.window),
-		left: make([]atomic.Int32, l.window), sequence: make([]atomic.Int64, l.window)}
-	for slot := range l.window {
-		ln.slots <- uint16(slot)
+// connect opens all connections. The publisher and the first subscriber of a lane use different nodes if there are several.
+func (l load) connect(b *running) (lanes []*lane, receivers []*receiver, err error) {
+	for n := range l.lanes {
+		ln := &lane{load: l, number: n, topic: fmt.Sprintf("bench/%s/%d", l.name, n), slots: make(chan uint16, l.window),
+			left: make([]atomic.Int32, l.window), sequence: make([]atomic.Int64, l.window)}
+		for slot := range l.window {
+			ln.slots <- uint16(slot)
+		}
+		if l.fanIn && n > 0 {
+			ln.receivers = receivers
+		} else {
+			if err := ln.subscribe(b); err != nil {
+				return nil, nil, err
+			}
+			receivers = append(receivers, ln.receivers...)
+		}
+		// Only at QoS 2 does a broker keep something for a publisher.
+		clean := l.clean || l.qos < 2
+		if ln.publisher, err = dial(b.address(n), "127.0.0.1", fmt.Sprintf("%s-pub-%d", l.name, n), clean, b.who); err != nil {
+			return nil, nil, err
+		}
+		ln.publisher.grow()
+		lanes = append(lanes, ln)
+	}
+	return lanes, receivers, nil
+}
+
+func (ln *lane) subscribe(b *running) error {
+	l, filter := ln.load, ln.topic
+	if l.fanIn {
+		filter = fmt.Sprintf("bench/%s/+", l.name)
 	}
 	for k := range l.subscribers {
-		id := fmt.Sprintf("%s-sub-%d-%d", l.name, n, k)
-		c, err := dial(b.address(n+k+1), "127.0.0.1", id, l.clean, b.who)
+		c, err := dial(b.address(ln.number+k+1), "127.0.0.1", fmt.Sprintf("%s-sub-%d-%d", l.name, ln.number, k), l.clean, b.who)
 		if err != nil {
-			return nil, err
+			return err
 		}
-		if err := c.subscribe(ln.topic, l.qos); err != nil {
-			return nil, err
+		if err := c.subscribe(filter, l.qos); err != nil {
+			return err
 		}
 		c.grow()
-		ln.receivers = append(ln.receivers, &receiver{client: c, lane: ln})
+		ln.receivers = append(ln.receivers, &receiver{client: c, seen: make([][]bool, l.lanes)})
 	}
-	c, err := dial(b.address(n), "127.0.0.1", fmt.Sprintf("%s-pub-%d", l.name, n), true, b.who)
-	if err != nil {
-		return nil, err
-	}
-	c.grow()
-	ln.publisher = c
-	return ln, nil
+	return nil
 }
 
 // write publishes until `until`, and returns when every message is done or nothing has moved for `stall`.
 func (ln *lane) write(until time.Time) error {
-	payload := make([]byte, payloadSize)
+	payload, began := make([]byte, payloadSize), time.Now()
 	for {
+		if err := ln.pace(began); err != nil {
+			return err
+		}
 		slot, err := ln.take()
 		if err != nil {
 			return err
@@ -147,17 +173,7 @@ func (ln *lane) write(until time.Time) error {
 			ln.slots <- slot
 			break
 		}
-		parts := int32(ln.load.subscribers)
-		if ln.load.qos > 0 {
-			parts++
-		}
-		ln.left[slot].Store(parts)
-		ln.sequence[slot].Store(int64(ln.sent))
-		binary.BigEndian.PutUint64(payload, uint64(ln.sent))
-		binary.BigEndian.PutUint64(payload[8:], uint64(now.UnixNano()))
-		binary.BigEndian.PutUint16(payload[16:], slot)
-		ln.sent++
-		if err := ln.publisher.publish(ln.topic, ln.load.qos, slot+1, payload); err != nil {
+		if err := ln.publish(slot, payload, now); err != nil {
 			return err
 		}
 	}
@@ -174,6 +190,40 @@ func (ln *lane) write(until time.Time) error {
 	return nil
 }
 
+// pace waits until the next message is due, if the case has a rate. The lanes take turns.
+func (ln *lane) pace(began time.Time) error {
+	if ln.load.rate == 0 {
+		return nil
+	}
+	err := ln.flush()
+	place := time.Duration(ln.sent*ln.load.lanes + ln.number)
+	time.Sleep(time.Until(began.Add(place * time.Second / time.Duration(ln.load.rate))))
+	return err
+}
+
+func (ln *lane) publish(slot uint16, payload []byte, now time.Time) error {
+	parts := int32(ln.load.subscribers)
+	if ln.load.qos > 0 {
+		parts++
+	}
+	ln.left[slot].Store(parts)
+	ln.sequence[slot].Store(int64(ln.sent))
+	binary.BigEndian.PutUint64(payload, uint64(ln.sent))
+	binary.BigEndian.PutUint64(payload[8:], uint64(now.UnixNano()))
+	binary.BigEndian.PutUint16(payload[16:], slot)
+	binary.BigEndian.PutUint16(payload[18:], uint16(ln.number))
+	ln.sent++
+	ln.writing.Lock()
+	defer ln.writing.Unlock()
+	return ln.publisher.publish(ln.topic, ln.load.qos<<1, slot+1, payload)
+}
+
+func (ln *lane) flush() error {
+	ln.writing.Lock()
+	defer ln.writing.Unlock()
+	return ln.publisher.out.Flush()
+}
+
 // take returns a free slot. It flushes the publisher's buffer before it waits for one.
 func (ln *lane) take() (uint16, error) {
 	select {
@@ -181,14 +231,14 @@ func (ln *lane) take() (uint16, error) {
 		return slot, nil
 	default:
 	}
-	if err := ln.publisher.out.Flush(); err != nil {
+	if err := ln.flush(); err != nil {
 		return 0, err
 	}
 	select {
 	case slot := <-ln.slots:
 		return slot, nil
-	case <-time.After(stall):
-		return 0, fmt.Errorf("%s: no progress for %s after %d messages", ln.topic, stall, ln.sent)
+	case <-time.After(stall + ln.load.patience):
+		return 0, fmt.Errorf("%s: no progress after %d messages", ln.topic, ln.sent)
 	}
 }
 
@@ -201,49 +251,52 @@ func (ln *lane) done(slot uint16) {
 func (ln *lane) readAcks() {
 	for {
 		kind, _, body, err := ln.publisher.read()
-		if err != nil || kind != typePuback || len(body) != 2 {
+		if err != nil || len(body) != 2 {
 			return
 		}
-		slot := binary.BigEndian.Uint16(body) - 1
-		if int(slot) >= ln.load.window || !mark(&ln.acked, int(ln.sequence[slot].Load())) {
+		identifier := binary.BigEndian.Uint16(body)
+		slot := identifier - 1
+		if int(slot) >= ln.load.window || (kind != typePubcomp && !mark(&ln.acked, int(ln.sequence[slot].Load()))) {
 			return
 		}
-		ln.done(slot)
+		if kind != typePubrec {
+			ln.done(slot)
+		}
+		if ln.load.qos == 2 && ln.release(kind, identifier) != nil {
+			return
+		}
 	}
 }
 
-func (r *receiver) read(from, until int64) error {
+// release answers a PUBREC, and sends the answers when nothing more is to be read.
+func (ln *lane) release(kind byte, identifier uint16) error {
+	ln.writing.Lock()
+	defer ln.writing.Unlock()
+	if kind == typePubrec {
+		ln.publisher.acknowledge(typePubrel, identifier)
+	}
+	return ln.publisher.flushIfIdle()
+}
+
+func (r *receiver) read(lanes []*lane, from, until int64) error {
 	for {
-		kind, flags, body, err := r.client.read()
+		payload, err := r.client.receive()
 		if err != nil {
 			return err
 		}
-		if kind != typePublish {
-			return fmt.Errorf("subscriber received packet type %d", kind)
+		if len(payload) != payloadSize {
+			return fmt.Errorf("a message has %d bytes", len(payload))
 		}
-		identifier, payload, err := parsePublish(flags, body)
-		if err != nil || len(payload) != payloadSize {
-			return fmt.Errorf("invalid PUBLISH of %d bytes: %w", len(body), err)
-		}
-		now := time.Now().UnixNano()
-		if mark(&r.seen, int(binary.BigEndian.Uint64(payload))) {
-			if now >= from && now < until {
-				r.latencies = append(r.latencies, now-int64(binary.BigEndian.Uint64(payload[8:])))
-			}
-			r.lane.done(binary.BigEndian.Uint16(payload[16:]))
-		} else {
+		now, lane := time.Now().UnixNano(), binary.BigEndian.Uint16(payload[18:])
+		if !mark(&r.seen[lane], int(binary.BigEndian.Uint64(payload))) {
 			r.duplicates++
+			continue
 		}
-		if r.lane.load.qos > 0 {
-			if err := r.client.puback(identifier); err != nil {
-				return err
-			}
-			if r.client.in.Buffered() == 0 {
-				if err := r.client.out.Flush(); err != nil {
-					return err
-				}
-			}
+		// By the time of sending, or a message that is held up beyond the end would not count.
+		if sent := int64(binary.BigEndian.Uint64(payload[8:])); sent >= from && sent < until {
+			r.latencies = append(r.latencies, now-sent)
 		}
+		lanes[lane].done(binary.BigEndian.Uint16(payload[16:]))
 	}
 }
 
@@ -257,9 +310,8 @@ func mark(set *[]bool, number int) bool {
 	return !before
 }
 
-func collect(lanes []*lane, duration time.Duration) outcome {
+func collect(lanes []*lane, receivers []*receiver, duration time.Duration) outcome {
 	var o outcome
-	var latencies []int64
 	for _, ln := range lanes {
 		o.Published += ln.sent
 		for n := range ln.sent {
@@ -268,29 +320,32 @@ func collect(lanes []*lane, duration time.Duration) outcome {
 				o.Unacked++
 			}
 			for _, r := range ln.receivers {
-				if has(r.seen, n) {
+				if has(r.seen[ln.number], n) {
 					o.Delivered++
 				} else if acked {
 					o.Lost++
 				}
 			}
 		}
-		for _, r := range ln.receivers {
-			o.Duplicates += r.duplicates
-			latencies = append(latencies, r.latencies...)
-		}
+	}
+	var latencies []int64
+	for _, r := range receivers {
+		o.Duplicates += r.duplicates
+		latencies = append(latencies, r.latencies...)
 	}
 	o.Rate = float64(len(latencies)) / duration.Seconds()
-	o.P50, o.P99 = percentiles(latencies)
+	o.note(latencies)
 	return o
 }
 
 func has(set []bool, number int) bool { return number < len(set) && set[number] }
 
-func percentiles(values []int64) (p50, p99 time.Duration) {
-	if len(values) == 0 {
-		return 0, 0
+// note sets the percentiles of latencies in nanoseconds.
+func (o *outcome) note(latencies []int64) {
+	if len(latencies) == 0 {
+		return
 	}
-	slices.Sort(values)
-	return time.Duration(values[len(values)/2]), time.Duration(values[len(values)*99/100])
+	slices.Sort(latencies)
+	at := func(index int) time.Duration { return time.Duration(latencies[index]) }
+	o.P50, o.P99, o.Max = at(len(latencies)/2), at(len(latencies)*99/100), at(len(latencies)-1)
 }

@@ -9,31 +9,21 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"strings"
 	"time"
 )
-
-const (
-	kindMemory    = "memory per idle connection, KiB"
-	kindIdle      = "processor while idle, % of a core"
-	mostConnects  = 10_000
-	parallelDials = 100
-)
-
-var loads = []load{
-	{name: "qos0-fanout", qos: 0, clean: true, lanes: 1, subscribers: 20, window: 256},
-	{name: "qos1-transient", qos: 1, clean: true, lanes: 4, subscribers: 1, window: 128},
-	{name: "qos1-durable", qos: 1, clean: false, lanes: 4, subscribers: 1, window: 128},
-	{name: "qos1-durable-single", qos: 1, clean: false, lanes: 1, subscribers: 1, window: 1},
-}
 
 type options struct {
 	programs    programs
 	directory   string
 	duration    time.Duration
 	connections int
-	only        string
+	only        *regexp.Regexp
+	cases       *regexp.Regexp
+	kills       int
+	pauses      int
 }
 
 func main() {
@@ -48,10 +38,18 @@ func main() {
 	flag.IntVar(&o.programs.rounds, "rounds", 1, "how `often` Covey is measured; the comparison takes the medians")
 	flag.BoolVar(&o.programs.tls, "tls", false, "compare one node of Covey over TCP and over TLS")
 	flag.StringVar(&o.directory, "dir", "", "`directory` for the brokers' data, on the disk to be measured")
-	flag.DurationVar(&o.duration, "duration", 5*time.Second, "`time` of each case, after half a second of warm-up")
+	flag.DurationVar(&o.duration, "duration", 3*time.Second, "`time` of each case, after half a second of warm-up")
 	flag.IntVar(&o.connections, "connections", 2000, "`number` of idle connections whose memory is measured")
-	flag.StringVar(&o.only, "only", "", "measure only Mosquitto and brokers with this `text` in their name")
+	flag.IntVar(&o.kills, "kills", 0, "how `often` one of three nodes of Covey is killed")
+	flag.IntVar(&o.pauses, "pauses", 0, "how `often` one of three nodes of Covey is paused for 10 s")
+	flag.BoolVar(&pinned, "pin", false, "run the brokers on core 0 and the clients on core 1")
+	o.only, o.cases = pattern("only", "measure only brokers whose name matches this `expression`"),
+		pattern("cases", "run only cases whose name matches this `expression`")
 	flag.Parse()
+	if err := pinClients(); err != nil {
+		fmt.Fprintln(os.Stderr, "bench:", err)
+		os.Exit(1)
+	}
 	if o.programs.before != "" {
 		// Brokers are started in a directory of their own.
 		before, err := filepath.Abs(o.programs.before)
@@ -74,6 +72,13 @@ func main() {
 	}
 }
 
+// pattern defines an option that is a regular expression. Its default matches everything.
+func pattern(name, usage string) *regexp.Regexp {
+	expression := regexp.MustCompile("")
+	flag.Func(name, usage, func(text string) error { return expression.UnmarshalText([]byte(text)) })
+	return expression
+}
+
 func (o options) run() ([]string, error) {
 	directory, err := os.MkdirTemp(o.directory, "covey-bench-")
 	if err != nil {
@@ -85,15 +90,19 @@ func (o options) run() ([]string, error) {
 	}
 	var all table
 	for _, candidate := range o.programs.candidates() {
-		if candidate.name != "Mosquitto" && !strings.Contains(candidate.name, o.only) {
+		if !o.only.MatchString(candidate.name) {
 			continue
 		}
 		fmt.Fprintln(os.Stderr, "bench:", candidate.name)
-		if err := o.measure(&all, directory, candidate); err != nil {
+		if err := withBroker(directory, candidate.start, func(b *running) { o.measure(&all, candidate.name, b) }); err != nil {
 			all.failures = append(all.failures, fmt.Sprintf("%s: %v", candidate.name, err))
 		}
 	}
+	if err := o.measureFaults(&all, directory); err != nil {
+		all.failures = append(all.failures, err.Error())
+	}
 	all.print()
+	all.printGoals()
 	if o.programs.tls {
 		all.printTransports()
 	}
@@ -103,7 +112,8 @@ func (o options) run() ([]string, error) {
 	return all.failures, nil
 }
 
-func (o options) measure(all *table, parent string, candidate candidate) error {
+// withBroker starts a broker in a new directory, uses it and stops it.
+func withBroker(parent string, start starter, use func(*running)) error {
 	directory, err := os.MkdirTemp(parent, "broker-")
 	if err != nil {
 		return err
@@ -113,22 +123,27 @@ func (o options) measure(all *table, parent string, candidate candidate) error {
 	if err != nil {
 		return err
 	}
-	b, err := candidate.start(directory, port)
+	b, err := start(directory, port)
 	if err != nil {
 		return err
 	}
-	memory, share, err := idle(b, o.connections)
-	all.add(candidate.name, kindMemory, 0, outcome{Rate: memory / 1024}, err)
-	all.add(candidate.name, kindIdle, 0, outcome{Rate: share * 100}, err)
-	for _, workers := range []int{1, parallelDials} {
-		result, err := b.accounted(func() (outcome, error) { return connectRate(b, workers, mostConnects, o.duration) })
-		all.add(candidate.name, fmt.Sprintf("connect, %d at a time", workers), 0, result, err)
-	}
-	for _, l := range loads {
-		result, err := b.accounted(func() (outcome, error) { return l.run(b, o.duration) })
-		all.add(candidate.name, l.name, l.qos, result, err)
-	}
+	use(b)
 	return b.stop()
+}
+
+func (o options) measure(all *table, broker string, b *running) {
+	if o.cases.MatchString(caseMemory) || o.cases.MatchString(caseIdle) {
+		memory, share, err := idle(b, o.connections)
+		all.add(broker, caseMemory, 0, outcome{Rate: memory / 1024}, err)
+		all.add(broker, caseIdle, 0, outcome{Rate: share * 100}, err)
+	}
+	for _, s := range scenarios {
+		if !o.cases.MatchString(s.name) || !s.suits(broker) {
+			continue
+		}
+		result, err := b.accounted(func() (outcome, error) { return s.run(b, o.duration) })
+		all.add(broker, s.name, s.qos, result, err)
+	}
 }
 
 // accounted runs a case and adds the broker's CPU time and fsyncs to its result.
@@ -180,8 +195,13 @@ func describe(directory string) error {
 		}
 		took = append(took, int64(time.Since(start)))
 	}
-	p50, p99 := percentiles(took)
-	fmt.Printf("%d cores, load average %s before; an fsync of 4 KiB takes %s (p50), %s (p99).\n\n", runtime.NumCPU(),
-		strings.Join(strings.Fields(string(average))[:3], " "), short(p50), short(p99))
+	var syncs outcome
+	syncs.note(took)
+	cores := fmt.Sprintf("%d cores", runtime.NumCPU())
+	if pinned {
+		cores = "One core for the brokers and one for the clients"
+	}
+	fmt.Printf("%s, load average %s before; an fsync of 4 KiB takes %s (p50), %s (p99).\n\n", cores,
+		strings.Join(strings.Fields(string(average))[:3], " "), short(syncs.P50), short(syncs.P99))
 	return nil
 }

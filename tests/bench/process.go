@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -10,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"syscall"
@@ -25,10 +27,25 @@ type running struct {
 	metrics   []string // URLs; only for Covey
 	who       account
 	pids      []int
-	main      *exec.Cmd
+	commands  []*exec.Cmd // what was started, and is stopped
 }
 
 func (b *running) address(n int) string { return b.addresses[n%len(b.addresses)] }
+
+// pinned says whether the brokers run on core 0 and this program on core 1.
+var pinned bool
+
+// pinClients starts this program again on core 1, if it is to be pinned and may use several cores.
+func pinClients() error {
+	if !pinned || runtime.NumCPU() == 1 {
+		return nil
+	}
+	taskset, err := exec.LookPath("taskset")
+	if err != nil {
+		return err
+	}
+	return syscall.Exec(taskset, append([]string{taskset, "-c", "1"}, os.Args...), os.Environ())
+}
 
 // launch starts a program with its output in the file `log` of its directory.
 func launch(directory, program string, arguments ...string) (*exec.Cmd, error) {
@@ -37,6 +54,9 @@ func launch(directory, program string, arguments ...string) (*exec.Cmd, error) {
 		return nil, err
 	}
 	defer log.Close()
+	if pinned {
+		program, arguments = "taskset", append([]string{"-c", "0", program}, arguments...)
+	}
 	command := exec.Command(program, arguments...)
 	command.Dir, command.Stdout, command.Stderr = directory, log, log
 	// Kills the child when this program ends for any reason.
@@ -44,35 +64,39 @@ func launch(directory, program string, arguments ...string) (*exec.Cmd, error) {
 	return command, command.Start()
 }
 
-// awaitListening waits until a client can connect.
+// awaitListening waits until a client can connect to each node.
 func (b *running) awaitListening() error {
 	deadline := time.Now().Add(startTimeout)
-	for {
-		c, err := dial(b.addresses[0], "127.0.0.1", "bench-ready", true, b.who)
-		if err == nil {
-			return c.disconnect()
+	for n, address := range b.addresses {
+		for {
+			c, err := dial(address, "127.0.0.1", fmt.Sprintf("bench-ready-%d", n), true, b.who)
+			if err == nil && c.disconnect() == nil {
+				break
+			}
+			if time.Now().After(deadline) {
+				return fmt.Errorf("%s does not accept connections: %w", b.name, err)
+			}
+			time.Sleep(50 * time.Millisecond)
 		}
-		if time.Now().After(deadline) {
-			return fmt.Errorf("%s does not accept connections: %w", b.name, err)
-		}
-		time.Sleep(50 * time.Millisecond)
 	}
+	return nil
 }
 
 func (b *running) stop() error {
-	if err := b.main.Process.Signal(syscall.SIGTERM); err != nil {
-		return err
-	}
-	ended := make(chan error, 1)
-	go func() { ended <- b.main.Wait() }()
-	select {
-	case <-ended:
+	_, err := together(len(b.commands), func(n int) error {
+		command := b.commands[n]
+		if err := command.Process.Signal(syscall.SIGTERM); err != nil {
+			return err
+		}
+		late := time.AfterFunc(30*time.Second, func() { _ = command.Process.Kill() })
+		// The signal is the status of a program that does not handle it.
+		_ = command.Wait()
+		if !late.Stop() {
+			return errors.New(b.name + " did not end on SIGTERM")
+		}
 		return nil
-	case <-time.After(30 * time.Second):
-		_ = b.main.Process.Kill()
-		<-ended
-		return fmt.Errorf("%s did not end on SIGTERM", b.name)
-	}
+	})
+	return err
 }
 
 // resident returns the resident memory of all processes in bytes.
@@ -117,36 +141,45 @@ func (b *running) cpu() (time.Duration, error) {
 
 // fsyncs returns number and total seconds of the fsyncs of all processes; 0 if the broker has no metric for them.
 func (b *running) fsyncs() (count, seconds float64, err error) {
+	counts, err := b.metric("mqtt_broker_storage_fsync_duration_seconds_count")
+	if err != nil {
+		return 0, 0, err
+	}
+	sums, err := b.metric("mqtt_broker_storage_fsync_duration_seconds_sum")
+	return sum(counts), sum(sums), err
+}
+
+// metric returns for each node the sum of all series of a metric.
+func (b *running) metric(name string) ([]float64, error) {
+	var nodes []float64
 	for _, url := range b.metrics {
 		response, err := http.Get(url)
 		if err != nil {
-			return 0, 0, err
+			return nil, err
 		}
-		c, s := sumFsyncs(response.Body)
+		nodes = append(nodes, sum(series(response.Body, name)))
 		response.Body.Close()
-		count, seconds = count+c, seconds+s
 	}
-	return count, seconds, nil
+	return nodes, nil
 }
 
-func sumFsyncs(text io.Reader) (count, seconds float64) {
-	lines := bufio.NewScanner(text)
-	for lines.Scan() {
-		fields := strings.Fields(lines.Text())
-		if len(fields) != 2 || !strings.Contains(fields[0], "storage_fsync_duration_seconds") {
-			continue
-		}
-		value, err := strconv.ParseFloat(fields[1], 64)
-		name, _, _ := strings.Cut(fields[0], "{")
-		switch {
-		case err != nil:
-		case strings.HasSuffix(name, "_count"):
-			count += value
-		case strings.HasSuffix(name, "_sum"):
-			seconds += value
+func series(text io.Reader, name string) []float64 {
+	var values []float64
+	for lines := bufio.NewScanner(text); lines.Scan(); {
+		labelled, number, _ := strings.Cut(lines.Text(), " ")
+		found, _, _ := strings.Cut(labelled, "{")
+		if value, err := strconv.ParseFloat(number, 64); err == nil && found == name {
+			values = append(values, value)
 		}
 	}
-	return count, seconds
+	return values
+}
+
+func sum(values []float64) (total float64) {
+	for _, value := range values {
+		total += value
+	}
+	return total
 }
 
 // freePort returns a port that is free now, like the nine after it. All are below the ports of outgoing connections.

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"time"
@@ -11,6 +12,7 @@ type row struct {
 	broker string
 	result outcome
 	note   string
+	failed bool // whether the case did not run to its end
 }
 
 // table has the rows of each case in the order in which they were added.
@@ -49,18 +51,23 @@ func (t *table) add(broker, name string, qos byte, result outcome, err error) {
 		note += ", FAILED"
 		t.failures = append(t.failures, fmt.Sprintf("%s, %s: %v", broker, name, err))
 	}
-	t.rows[name] = append(t.rows[name], row{broker, result, note})
+	t.rows[name] = append(t.rows[name], row{broker, result, note, err != nil})
 }
 
 func (t *table) print() {
 	for _, name := range t.cases {
 		rows := t.rows[name]
-		base := rows[0].result.Rate
+		base := t.median(name, nameMosquitto, rate)
 		fmt.Printf("### %s\n\n", name)
-		if name == kindMemory || name == kindIdle {
+		if name == caseMemory || name == caseIdle {
 			fmt.Printf("| broker | value |\n|---|---:|\n")
 			for _, r := range rows {
 				fmt.Printf("| %s | %.1f%s |\n", r.broker, r.result.Rate, r.note)
+			}
+		} else if name == caseKilled || name == casePaused {
+			fmt.Printf("| longest wait | arrived |\n|---:|---|\n")
+			for _, r := range rows {
+				fmt.Printf("| %s | %s |\n", short(r.result.Max), r.note)
 			}
 		} else {
 			fmt.Printf("| broker | a second | to Mosquitto | p50 | p99 | broker CPU each | fsyncs, mean | arrived |\n")
@@ -78,13 +85,19 @@ func (r row) print(base float64) {
 	if r.result.Fsyncs > 0 {
 		fsyncs = fmt.Sprintf("%.0f, %s", r.result.Fsyncs, short(r.result.FsyncMean))
 	}
-	fmt.Printf("| %s | %.0f | %.2f | %s | %s | %s | %s | %s |\n", r.broker, r.result.Rate, r.result.Rate/base,
+	ratio := ""
+	if !math.IsNaN(base) {
+		ratio = fmt.Sprintf("%.2f", r.result.Rate/base)
+	}
+	fmt.Printf("| %s | %.0f | %s | %s | %s | %s | %s | %s |\n", r.broker, r.result.Rate, ratio,
 		short(r.result.P50), short(r.result.P99), short(r.result.CPU), fsyncs, r.note)
 }
 
 // short formats a duration with a precision that fits its size.
 func short(d time.Duration) string {
 	switch {
+	case d == 0:
+		return ""
 	case d >= 100*time.Millisecond:
 		return d.Round(time.Millisecond).String()
 	case d >= time.Millisecond:

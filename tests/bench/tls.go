@@ -27,7 +27,7 @@ func (p programs) transports() []candidate {
 }
 
 // startTLS starts one node with a new certificate (ECDSA P-256). Clients use TLS 1.3 with X25519.
-func (p programs) startTLS(sessions tls.ClientSessionCache) func(string, int) (*running, error) {
+func (p programs) startTLS(sessions tls.ClientSessionCache) starter {
 	return func(directory string, port int) (*running, error) {
 		certificate, key, err := selfSigned()
 		if err != nil {
@@ -60,7 +60,7 @@ func selfSigned() (certificate, key []byte, err error) {
 func (t *table) printTransports() {
 	fmt.Printf("### a second and core of the broker, medians\n\n| case | TCP | TLS | to TCP | TLS resumed | to TCP |\n|---|---:|---:|---:|---:|---:|\n")
 	for _, name := range t.cases {
-		tcp, full, resumed := t.medians(name, nameTCP).cpu, t.medians(name, nameTLS).cpu, t.medians(name, nameResumed).cpu
+		tcp, full, resumed := t.median(name, nameTCP, cpu), t.median(name, nameTLS, cpu), t.median(name, nameResumed, cpu)
 		if min(tcp, full, resumed) > 0 {
 			second := float64(time.Second)
 			fmt.Printf("| %s | %.0f | %.0f | %.2f | %.0f | %.2f |\n", name, second/tcp, second/full, tcp/full, second/resumed, tcp/resumed)
