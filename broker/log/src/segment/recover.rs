@@ -20,8 +20,8 @@ pub enum OpenError {
     /// Data that was fsynced is missing or changed.
     #[error(
         "failed to open the log: {} is damaged at byte {offset}: {damage}; nothing was changed. This disk counts as \
-         lost: move the directory {} aside, so that the node joins again with an empty one; what it acknowledged is \
-         on the majority of the cluster",
+         lost: move the node's whole data directory aside, not only {}, so that the node joins again with an empty one; \
+         what it acknowledged is on the majority of the cluster",
         file.display(), dir.display()
     )]
     Corrupt {

@@ -66,7 +66,7 @@ fn a_flipped_bit_before_the_last_record_is_refused() {
             assert_eq!(*found, frame.unwrap_or(header) as u64, "flipped at {offset}");
             let text = error.to_string();
             assert!(text.contains("/data/log/log-00000000000000000001.seg is damaged at byte"), "{text}");
-            assert!(text.contains("move the directory /data/log aside"), "{text}");
+            assert!(text.contains("whole data directory aside, not only /data/log"), "{text}");
         }
     }
 }
