@@ -80,6 +80,10 @@ impl StateMachine for ShardMachine {
         }
     }
 
+    fn serves_reads(&self) -> bool {
+        false
+    }
+
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         // Bodies are read when they are sent, so that a backlog need not fit into memory.
         let mut but_bodies = rows.filter(|row| !matches!(row, Ok((key, _)) if shard::ShardState::is_body(key)));

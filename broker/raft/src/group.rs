@@ -50,6 +50,8 @@ pub(super) struct Group {
     pub(super) resigned: watch::Sender<Option<u64>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
+    /// Whether it gives a read index.
+    serves_reads: bool,
     /// Queue of the task that proposes commands, in the order of submission.
     proposals: mpsc::UnboundedSender<Proposal>,
 }
@@ -127,7 +129,7 @@ impl Group {
     ) -> Result<Self, StartError> {
         let failed = |reason: String| StartError::Group { group: id, reason };
         let (store, snapshots) = (Arc::new(store), Arc::new(snapshots));
-        let fatal = Arc::clone(&parts.context.fatal);
+        let (fatal, serves_reads) = (Arc::clone(&parts.context.fatal), machine.serves_reads());
         let opened = Driver::open(id, machine, Arc::clone(&store), Arc::clone(&snapshots), log.clone(), fatal);
         let (driver, progress) = opened.map_err(|error| failed(chain(&error)))?;
         let factory = Factory {
@@ -136,6 +138,7 @@ impl Group {
             channels: Arc::clone(&parts.context.channels),
             snapshots: Arc::clone(&snapshots),
             rate: Arc::clone(&parts.rate),
+            serves_reads,
         };
         // Before this returns, openraft applies the log again: from the position of the state store up to the last
         // entry that was known to be committed.
@@ -158,7 +161,7 @@ impl Group {
         );
         parts.tracker.spawn(supervisor.clone().ending("leadership", never, watch));
         let heard = Arc::new(Heard::new(Duration::from_millis(parts.config.election_timeout_max)));
-        Ok(Self { id, raft, store, snapshots, progress, leadership, resigned, heard, proposals })
+        Ok(Self { id, raft, store, snapshots, progress, leadership, resigned, heard, serves_reads, proposals })
     }
 
     /// Queues a command at once; the future resolves to its result.
@@ -193,6 +196,9 @@ impl Group {
 
     /// Returns the read index after a new round of confirmations.
     pub(super) async fn read_index(&self) -> Result<u64, ReadError> {
+        if !self.serves_reads {
+            return Err(ReadError::Stopped);
+        }
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _applied)) => Ok(read.index()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {

@@ -79,6 +79,12 @@ pub trait StateMachine: Send + 'static {
     /// effects may be sent now. The rows are in memory; the state store gets them later.
     fn on_readable(&mut self);
 
+    /// Returns whether the state is read on followers or with a read index. If not, followers learn of a commit with the next
+    /// entry or heartbeat instead of a request of its own, and the group gives no read index.
+    fn serves_reads(&self) -> bool {
+        true
+    }
+
     /// Replaces the state by that of the rows, which come in key order: at start, and after a snapshot was installed.
     ///
     /// # Errors
@@ -153,8 +159,8 @@ pub enum ReadError {
     /// No majority confirmed the leadership in time, or the leader was not reachable.
     #[error("no majority confirmed the leader in time")]
     NoQuorum,
-    /// The node is stopping or does not run the group.
-    #[error("the group does not run on this node")]
+    /// The node is stopping or does not run the group, or the group serves no reads.
+    #[error("the group serves no reads on this node")]
     Stopped,
 }
 

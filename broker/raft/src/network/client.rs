@@ -54,6 +54,8 @@ pub(in super::super) struct Factory {
     pub(in super::super) snapshots: Arc<SnapshotStore>,
     /// Limits the bytes per second of sent snapshots.
     pub(in super::super) rate: Arc<Rate>,
+    /// Whether followers are told of each commit at once.
+    pub(in super::super) serves_reads: bool,
 }
 
 impl Factory {
@@ -262,7 +264,7 @@ impl RaftNetworkV2<Types> for Client {
             payload: Bytes::new(),
             to: self.target.get(),
         };
-        let requests = Outgoing::new(Arc::clone(&window), empty);
+        let requests = Outgoing::new(Arc::clone(&window), empty, self.factory.serves_reads);
         let window = Closing::new(window);
         Box::pin(async move {
             let replies: BoxStream<'s, Appended> = match self.open_append(requests, window).await {

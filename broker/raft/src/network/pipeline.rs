@@ -9,6 +9,9 @@
 //! unanswered (their answers follow in order and prove more). And after an answer is handed over, no request is taken
 //! from openraft until openraft polls for the next answer: only then has it processed the first one.
 //!
+//! A group that serves no reads does not send those requests at all, which halves its messages at a low rate. An answer may then
+//! count for a request that was never sent, and only a read index would rest on that.
+//!
 //! While openraft's input waits for entries, it holds a lock of its replication task, and it takes entries from state
 //! that the next stream shares. If openraft abandons a stream but the connection still holds it, the input would block
 //! the next stream or take its entries. So the input belongs to the window and is dropped with it, even if the rest of
@@ -17,7 +20,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use covey_contract::proto;
@@ -140,11 +143,15 @@ pub(super) struct Outgoing {
     window: Arc<Window>,
     /// A request without payload, as a template.
     empty: proto::RaftRequest,
+    /// Whether requests that only carry the commit index are sent.
+    sends_commits: bool,
+    /// Whether a request was sent. The first one finds out where the follower's log ends, with or without entries.
+    has_begun: bool,
 }
 
 impl Outgoing {
-    pub(super) fn new(window: Arc<Window>, empty: proto::RaftRequest) -> Self {
-        Self { window, empty }
+    pub(super) fn new(window: Arc<Window>, empty: proto::RaftRequest, sends_commits: bool) -> Self {
+        Self { window, empty, sends_commits, has_begun: false }
     }
 }
 
@@ -162,16 +169,18 @@ impl Stream for Outgoing {
                 return Poll::Pending;
             }
             // With the lock held, because openraft queues a request in the poll that yields it.
-            match input.poll_next_unpin(context) {
-                Poll::Ready(Some(request)) => {
-                    let end = request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id));
-                    state.unanswered.push_back(Sent { at: Instant::now(), end });
-                    request
+            let request = loop {
+                match ready!(input.poll_next_unpin(context)) {
+                    Some(request) if request.entries.is_empty() && this.has_begun && !this.sends_commits => {}
+                    Some(request) => break request,
+                    None => return Poll::Ready(None),
                 }
-                Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Pending => return Poll::Pending,
-            }
+            };
+            let end = request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id));
+            state.unanswered.push_back(Sent { at: Instant::now(), end });
+            request
         };
+        this.has_begun = true;
         match encode_append(&request) {
             Ok(payload) => Poll::Ready(Some(proto::RaftRequest { payload, ..this.empty.clone() })),
             Err(error) => {
@@ -256,7 +265,7 @@ mod tests {
         let (requests, input) = mpsc::unbounded_channel();
         let (replies, answers) = mpsc::unbounded_channel();
         let window = Window::new(UnboundedReceiverStream::new(input));
-        let outgoing = Outgoing::new(Arc::clone(&window), proto::RaftRequest::default());
+        let outgoing = Outgoing::new(Arc::clone(&window), proto::RaftRequest::default(), true);
         let [id, target] = [1, 2].map(NodeId::new);
         let overdue = Timeout { action: RPCTypes::AppendEntries, id, target, timeout: Duration::from_secs(5) };
         let incoming = incoming(UnboundedReceiverStream::new(answers), Closing::new(window), overdue);
@@ -289,6 +298,20 @@ mod tests {
         assert_eq!(line.answer(), None, "only the older request was answered");
         line.reply(5);
         assert_eq!(line.answer(), Some(id(5)));
+    }
+
+    #[tokio::test]
+    async fn a_group_without_reads_sends_its_first_request_and_then_only_entries() {
+        let mut line = line();
+        line.outgoing.sends_commits = false;
+        line.sent(request(4, None));
+        line.sent(request(4, Some(5)));
+        line.requests.send(request(5, None)).unwrap();
+        assert!(line.outgoing.next().now_or_never().is_none());
+        for end in [4, 5] {
+            line.reply(end);
+            assert_eq!(line.answer(), Some(id(end)));
+        }
     }
 
     #[tokio::test]
