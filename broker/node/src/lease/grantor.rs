@@ -79,6 +79,10 @@ struct Count {
     unreached: BTreeMap<NodeId, Duration>,
     /// Boot-time clock at the node's last renewal, granted or not.
     renewed: Duration,
+    /// Whether the epoch was found overdue. It gets no lease from then on.
+    is_ending: bool,
+    /// Boot-time clock at which its end was last proposed.
+    end_proposed: Option<Duration>,
 }
 
 impl Count {
@@ -87,6 +91,13 @@ impl Count {
         if now > std::mem::replace(&mut self.renewed, now) + lease {
             self.unreached.clear();
         }
+    }
+
+    /// Returns whether the end of the epoch is to be proposed now: after `patience` without a grant, and a `lease` after each proposal.
+    fn end_if_overdue(&mut self, now: Duration, elected: Duration, patience: Duration, lease: Duration) -> bool {
+        let counted = self.answered.unwrap_or_default().max(self.since).max(elected);
+        self.is_ending |= now > counted + patience;
+        self.is_ending && self.end_proposed.is_none_or(|proposed| now > proposed + lease)
     }
 }
 
@@ -117,6 +128,8 @@ impl Grantor {
 
     /// Handles all queued requests with one ReadIndex round.
     async fn round(&mut self, term: &mut Term, first: Option<Request>) {
+        // Before the renewals, so that none is granted to an epoch that this round ends.
+        let overdue = self.overdue(term);
         let mut renewals = Vec::new();
         let mut requests: Vec<Request> = first.into_iter().collect();
         while let Ok(request) = self.requests.try_recv() {
@@ -138,7 +151,6 @@ impl Grantor {
         let (ready, waiting) = std::mem::take(&mut term.waiting).into_iter().partition(|(index, _)| *index <= applied);
         term.waiting = waiting;
         let ready: Vec<(u64, oneshot::Sender<()>)> = ready;
-        let overdue = self.overdue(term);
         if renewals.is_empty() && ready.is_empty() && overdue.is_empty() {
             return;
         }
@@ -151,8 +163,10 @@ impl Grantor {
         }
         for (node, epoch) in overdue {
             warn!(%node, epoch = epoch.get(), "the node has had no lease for too long; ending its epoch");
+            term.nodes.entry(node).or_default().end_proposed = Some(clock::now());
             let command = Command::NodeDown { node, epoch }.encode();
-            drop(self.raft.propose(GroupId::META, command).await);
+            // Not awaited: a slow commit would hold up the renewals of all nodes.
+            drop(self.raft.propose(GroupId::META, command));
         }
     }
 
@@ -192,9 +206,10 @@ impl Grantor {
         count.renew(now, self.lease);
         count.applied = count.applied.max(renewal.applied);
         count.reaches.clone_from(&renewal.reaches);
+        let is_ending = count.is_ending;
         let anew = !self.leased_nodes(term).contains(&renewal.node);
         self.note_reach(term, renewal.node, now);
-        if behind || self.is_cut_off(term, renewal.node, now) {
+        if behind || is_ending || self.is_cut_off(term, renewal.node, now) {
             return Verdict::Refused;
         }
         Verdict::Granted { commit: 0, leased: Vec::new(), anew }
@@ -223,7 +238,8 @@ impl Grantor {
     }
 
     /// Returns the epochs to end: their node got no grant for the length of a lease and `close_clients_after` (with
-    /// drift), counted from the beginning of the term or of the epoch at the earliest.
+    /// drift), counted from the beginning of the term or of the epoch at the earliest. One that is not over a lease later
+    /// is returned again.
     fn overdue(&self, term: &mut Term) -> Vec<(NodeId, NodeEpoch)> {
         let patience = with_drift(self.lease + self.close_clients_after);
         let (now, elected) = (clock::now(), term.elected);
@@ -231,9 +247,7 @@ impl Grantor {
         let mut overdue = Vec::new();
         let open = |(node, member): (NodeId, &Member)| Some((node, member.open_epoch()?));
         for (node, epoch) in state.members().filter_map(open) {
-            let count = term.count(node, epoch, now);
-            let counted = count.answered.unwrap_or_default().max(count.since).max(elected);
-            if now > counted + patience {
+            if term.count(node, epoch, now).end_if_overdue(now, elected, patience, self.lease) {
                 overdue.push((node, epoch));
             }
         }
@@ -311,6 +325,20 @@ mod tests {
             count.renew(Duration::from_secs(second), Duration::from_secs(3));
             assert_eq!(!count.unreached.is_empty(), is_cut, "{second}");
         }
+    }
+
+    #[test]
+    fn the_end_of_an_epoch_is_proposed_once_for_each_lease_until_it_is_applied() {
+        let (mut count, seconds) = (Count::default(), Duration::from_secs);
+        let is_due = |now: &u64| {
+            let is_due = count.end_if_overdue(seconds(*now), seconds(1), seconds(8), seconds(3));
+            // No majority confirms the first round.
+            if is_due && *now > 10 {
+                count.end_proposed = Some(seconds(*now));
+            }
+            is_due
+        };
+        assert_eq!((0..20).filter(is_due).collect::<Vec<_>>(), [10, 11, 15, 19]);
     }
 
     #[test]
