@@ -2542,6 +2542,7 @@ spec:
               sessions:
                 default:
                   expiryMax: 168h
+                  maxPerUser: 100000
                   maxQueuedBytes: 64Mi
                   maxQueuedMessages: 100000
                   maxSubscriptions: 10000
@@ -2567,6 +2568,15 @@ spec:
                     x-kubernetes-validations:
                     - message: must be a duration in whole seconds such as 90s, 10m or 1h30m
                       rule: self.matches('^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,9}s)?$') && size(self) > 0
+                  maxPerUser:
+                    default: 100000
+                    description: >-
+                      Durable sessions of one user, connected or not, 1 to 10000000; default 100000.
+                      Each shard admits an equal part, so the first refusal comes somewhat earlier. A
+                      further session is refused with 0x97.
+                    maximum: 10000000.0
+                    minimum: 1.0
+                    type: integer
                   maxQueuedBytes:
                     default: 64Mi
                     description: Bytes queued for one session; default 64Mi.

@@ -41,6 +41,7 @@ impl Sampling {
         let limits = &self.node.config().mqtt;
         self.metrics.clients.limit.set(i64::from(limits.max_connections));
         self.metrics.messages.retained_bytes_limit.set(gauge_value(limits.max_retained_bytes));
+        self.metrics.messages.buffered_bytes_limit.set(gauge_value(limits.max_buffered_bytes));
         loop {
             self.read(&mut groups, &mut durables);
             self.look_at_volume(&mut is_nearly_full);
@@ -67,6 +68,7 @@ impl Sampling {
         let messages = &self.metrics.messages;
         messages.queued.set(gauge_value(durable.queued));
         messages.queued_bytes.set(gauge_value(durable.queued_bytes));
+        messages.buffered_bytes.set(gauge_value(self.node.buffered_bytes()));
         messages.publish_stalled.set(gauge_value(self.node.stalled_publishes()));
         self.metrics.subscribers.fill_ratio_max.set(durable.fill_ratio_max);
         self.metrics.subscribers.slow.set(gauge_value(durable.slow));

@@ -252,6 +252,9 @@ pub struct Sessions {
     /// Subscriptions of one session, 1 to 100000; default 10000. A further one, or one beyond 1 MiB of filters, is refused with 0x97.
     #[schemars(range(min = 1, max = 100_000))]
     pub max_subscriptions: u32,
+    /// Durable sessions of one user, connected or not, 1 to 10000000; default 100000. Each shard admits an equal part, so the first refusal comes somewhat earlier. A further session is refused with 0x97.
+    #[schemars(range(min = 1, max = 10_000_000))]
+    pub max_per_user: u32,
 }
 
 impl Default for Sessions {
@@ -264,6 +267,7 @@ impl Default for Sessions {
             max_queued_bytes: Quantity::new("64Mi"),
             queue_full_policy: QueueFullPolicy::RejectNewest,
             max_subscriptions: broker.max_subscriptions,
+            max_per_user: broker.max_per_user,
         }
     }
 }

@@ -8,7 +8,6 @@
 //! ```text
 //! BytesMut -> Decoder -> frame -> Reader -> packet::*      (zero-copy: text and payload share the read buffer)
 //! packet::* -> encode -> BytesMut                          (one packet for one receiver)
-//! Publish -> EncodedPublish -> write(Delivery) -> BytesMut (one message for many receivers)
 //! ```
 
 mod decode;
@@ -23,7 +22,7 @@ mod varint;
 mod wire;
 
 pub use decode::Decoder;
-pub use encode::{Delivery, EncodedPublish, encode};
+pub use encode::{encode, encode_head};
 pub use error::{DecodeError, EncodeError};
 pub use packet::{Packet, PacketId, ProtocolVersion, QoS};
 pub use reason::{InvalidReasonCode, ReasonCode};

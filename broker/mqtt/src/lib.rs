@@ -5,6 +5,7 @@
 //! the node implements. [`connection::Guard`] and [`connection::Observer`] are the traits of access control and metrics.
 //! `covey-codec` decodes and encodes packets. Start reading in [`connection`].
 
+pub mod budget;
 pub mod connection;
 pub mod listener;
 pub mod rate;

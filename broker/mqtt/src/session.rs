@@ -13,8 +13,10 @@ use bytes::Bytes;
 use covey_codec::packet::PublishProperties;
 use covey_codec::{MqttStr, PacketId, ProtocolVersion, QoS, ReasonCode};
 use futures::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
+
+use crate::budget::{Backlog, Room};
 
 /// Request of an authenticated client to open its session.
 #[derive(Debug, Clone)]
@@ -86,17 +88,18 @@ pub struct Delivery {
     pub message: Message,
     /// Identifiers of the matching subscriptions.
     pub subscription_identifiers: Vec<u32>,
-    /// Since when the message waits for the client. The connection reduces the expiry by that time ([MQTT-3.3.2-6]).
-    pub since: Instant,
-    /// Bytes of the node's budget that the message occupies until the connection has sent it; `None` if it is bounded
-    /// in another way.
-    pub room: Option<OwnedSemaphorePermit>,
+    /// Since when the message waits for the client; `None` without expiry. The connection reduces the expiry by that time
+    /// ([MQTT-3.3.2-6]).
+    pub since: Option<Instant>,
+    /// Its place in the backlog of the connection; `None` until the node has admitted it there.
+    pub room: Option<Room>,
 }
 
 impl Delivery {
     /// Returns a message that was not sent before and waits from now on. It has no packet id yet.
     pub fn new(message: Message, subscription_identifiers: Vec<u32>) -> Self {
-        Self { packet_id: None, dup: false, message, subscription_identifiers, since: Instant::now(), room: None }
+        let since = message.properties.message_expiry_interval.map(|_| Instant::now());
+        Self { packet_id: None, dup: false, message, subscription_identifiers, since, room: None }
     }
 }
 
@@ -124,6 +127,8 @@ pub enum Close {
     Failed,
     /// The queue of a transient session is full (0x97).
     QueueFull,
+    /// The node has no memory for a further message to this client (0x97).
+    MemoryLimit,
 }
 
 /// Outcome of a publish that may now be acknowledged.
@@ -175,6 +180,8 @@ pub struct Connected<S> {
     pub session: S,
     /// Events for the connection.
     pub events: mpsc::Receiver<Event>,
+    /// Bytes of the messages that wait for the connection, and the budget of the node.
+    pub backlog: Backlog,
 }
 
 /// One session, owned by one connection.
@@ -203,9 +210,14 @@ pub trait Session: Send + Sync + 'static {
     /// Removes subscriptions. Resolves to one reason code per filter for UNSUBACK.
     fn unsubscribe(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static;
 
-    /// Completes a delivery after PUBACK, PUBCOMP, or PUBREC with an error, and one of QoS 0 that has a packet id. Unknown ids are ignored. The caller has
-    /// checked that the packet fits the QoS of the delivery.
-    fn acknowledge(&self, packet_id: PacketId);
+    /// Completes deliveries after PUBACK, PUBCOMP, or PUBREC with an error, and those of QoS 0 that have a packet id. Unknown ids
+    /// are ignored. The caller has checked that each packet fits the QoS of its delivery.
+    fn acknowledge_all(&self, packet_ids: &[PacketId]);
+
+    /// Completes one delivery, as [`acknowledge_all`](Self::acknowledge_all) does.
+    fn acknowledge(&self, packet_id: PacketId) {
+        self.acknowledge_all(&[packet_id]);
+    }
 
     /// Completes a delivery that the client may not receive any more. A message of a shared subscription goes to another member
     /// when this one has left.

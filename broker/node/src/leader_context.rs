@@ -14,6 +14,7 @@ use tracing::warn;
 use crate::Observer;
 use crate::network::Network;
 use crate::publish::{Reading, RetainedMessages, WillPublisher};
+use crate::session::NodeSessions;
 use crate::shard::LeaderContext;
 
 /// Pause before another attempt at something that must succeed.
@@ -35,6 +36,10 @@ pub(crate) struct NodeLeaderContext {
     pub(crate) observer: Arc<dyn Observer>,
     /// Length of a lease.
     pub(crate) lease: Duration,
+    /// Most durable sessions of one user in one shard.
+    pub(crate) sessions_per_user: usize,
+    /// Knows whether the volume is nearly full.
+    pub(crate) sessions: NodeSessions,
 }
 
 impl LeaderContext for NodeLeaderContext {
@@ -84,6 +89,10 @@ impl LeaderContext for NodeLeaderContext {
                 _ => None,
             }
         })
+    }
+
+    fn has_room_for_session(&self, of_user: usize) -> bool {
+        of_user < self.sessions_per_user && !self.sessions.is_nearly_full()
     }
 
     fn on_overrun(&self) {

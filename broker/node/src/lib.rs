@@ -34,6 +34,7 @@ mod start;
 mod state;
 mod tasks;
 mod transient;
+mod window;
 
 pub use clock::simulate_clock;
 pub use durables::{DurableTotals, Durables};

@@ -18,9 +18,8 @@ use tonic::transport::Channel;
 use crate::frame;
 use crate::lease::{Grant, Renewal, Report, Request};
 use crate::membership::{has_replica, voters_of};
-use crate::shard::{FromShard, Inbound, LeaderEnd, Link, LinkId, ShardDialer};
+use crate::shard::{FromShard, Inbound, LeaderEnd, Link, LinkId, LinkSender, ShardDialer};
 use crate::state::MetaReplica;
-use crate::tasks::Tasks;
 use crate::transient::{PeerDialer, Stream};
 
 /// The report of each other member; `None` for one that was not reached.
@@ -42,8 +41,6 @@ pub(crate) struct Network {
     grantor: mpsc::Sender<Request>,
     /// Number of the next link.
     links: AtomicU64,
-    /// Starts the tasks of links.
-    tasks: Tasks,
 }
 
 impl std::fmt::Debug for Network {
@@ -60,9 +57,8 @@ impl Network {
         channels: Arc<dyn Channels>,
         leaders: Vec<mpsc::UnboundedSender<Inbound>>,
         grantor: mpsc::Sender<Request>,
-        tasks: Tasks,
     ) -> Arc<Self> {
-        Arc::new(Self { node, raft, meta, channels, leaders, grantor, links: AtomicU64::new(1), tasks })
+        Arc::new(Self { node, raft, meta, channels, leaders, grantor, links: AtomicU64::new(1) })
     }
 
     /// Returns a client of the node's peer service, over the connection for data; `None` if the node is not a member
@@ -152,32 +148,16 @@ impl Network {
     fn local_link(&self, shard: ShardId) -> Option<Link> {
         let (replies, from) = mpsc::unbounded_channel();
         let end = self.link_to_leader(shard, replies)?;
-        let (to, mut frames) = mpsc::unbounded_channel();
-        self.tasks.spawn("local link", async move {
-            while let Some(frame) = frames.recv().await {
-                if !end.send(frame) {
-                    return;
-                }
-            }
-        });
-        Some(Link { to, from })
+        Some(Link { to: LinkSender::Local(Arc::new(end)), from: UnboundedReceiverStream::new(from).boxed() })
     }
 
     async fn remote_link(&self, leader: NodeId) -> Option<Link> {
         let mut peer = self.peer(leader).await?;
         let (to, frames) = mpsc::unbounded_channel();
         let frames = UnboundedReceiverStream::new(frames).map(|frame| frame::encode(&frame));
-        let mut answers = peer.shard(frames).await.ok()?.into_inner();
-        let (replies, from) = mpsc::unbounded_channel();
-        self.tasks.spawn("remote link", async move {
-            while let Some(Ok(answer)) = answers.next().await {
-                let Ok(reply) = frame::decode::<FromShard>(&answer) else { return };
-                if replies.send(reply).is_err() {
-                    return;
-                }
-            }
-        });
-        Some(Link { to, from })
+        let answers = peer.shard(frames).await.ok()?.into_inner();
+        let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::decode(&answer.ok()?).ok());
+        Some(Link { to: LinkSender::Remote(to), from: from.boxed() })
     }
 }
 

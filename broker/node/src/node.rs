@@ -127,10 +127,15 @@ impl Node {
         }
     }
 
-    /// Sets whether the volume is nearly full. Messages that have to be stored are refused then, so that what is already
-    /// queued can be delivered and acknowledged.
+    /// Sets whether the volume is nearly full. Messages that have to be stored, and new durable sessions in the shards
+    /// that this node leads, are refused then, so that what is already queued can be delivered and acknowledged.
     pub fn set_nearly_full(&self, is_nearly_full: bool) {
         self.sessions.set_nearly_full(is_nearly_full);
+    }
+
+    /// Returns the bytes that the connections of this node hold.
+    pub fn buffered_bytes(&self) -> usize {
+        self.sessions.buffered_bytes()
     }
 
     /// Returns the number of publishes at QoS 1 and 2 that have waited for their acknowledgement since before the previous

@@ -6,8 +6,8 @@ use std::time::Duration;
 pub trait Observer: Send + Sync + 'static {
     /// A QoS 0 message was dropped because its receiver is not reachable.
     fn dropped_unreachable(&self);
-    /// A QoS 0 message was dropped because too many bytes of its publisher wait to be routed, or too many messages wait
-    /// for the leader of a shard.
+    /// A QoS 0 message was dropped because too many bytes of its publisher wait to be routed, or too many wait for a
+    /// link to a shard or a node.
     fn dropped_unrouted(&self);
     /// A QoS 0 message was dropped because the client's connection is too slow.
     fn dropped_slow(&self);

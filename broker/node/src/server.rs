@@ -20,6 +20,7 @@ use crate::node::Node;
 use crate::shard::{FromShard, ToShard};
 use crate::tasks::Tasks;
 use crate::transient::Incoming;
+use crate::window;
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -141,10 +142,18 @@ async fn serve_shard(network: Arc<Network>, mut frames: Streaming<Frame>, replie
     let Ok(attach) = frame::decode::<ToShard>(&first) else { return };
     let ToShard::Attach { shard, .. } = &attach else { return };
     let Some(leader) = network.link_to_leader(*shard, replies) else { return };
-    let mut next = Some(attach);
-    while let Some(frame) = next.take()
-        && leader.send(frame)
-    {
+    let (mut next, qos0_window) = (Some(attach), window::window());
+    while let Some(mut frame) = next.take() {
+        if let ToShard::Qos0 { body, .. } = &mut frame {
+            // The stream is not read while the leader lags, and the other node drops what it cannot send.
+            qos0_window.relieved().await;
+            *body = window::charge_qos0(&qos0_window, std::mem::take(body), 1);
+        }
+        if !leader.send(frame) {
+            return;
+        }
+        // Megabytes may have arrived.
+        tokio::task::coop::consume_budget().await;
         next = frames.next().await.and_then(Result::ok).and_then(|frame| frame::decode(&frame).ok());
     }
 }

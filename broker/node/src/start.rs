@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use covey_contract::config::Config;
 use covey_core::shard::Effect;
 use covey_log::segment::Log;
+use covey_mqtt::budget::Budget;
 use covey_peer::Pool;
 use covey_raft::{Channels, Fatal, RaftGroups, StartError, StateMachine, Tuning};
 use covey_supervise::Supervisor;
@@ -30,7 +31,7 @@ use crate::node::Node;
 use crate::observer::Observer;
 use crate::publish::{Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered};
-use crate::shard::{Inbound, Leader, ShardClient};
+use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming, Peers};
@@ -91,6 +92,8 @@ struct Inputs {
     requests: mpsc::Receiver<Request>,
     /// Of the leaders of all shards.
     judge: WillJudge,
+    /// Of the same.
+    fatal: Fatal,
 }
 
 /// A node and its membership.
@@ -116,7 +119,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
             tuning,
             channels: channels.clone(),
             machines: machines(&states),
-            fatal,
+            fatal: fatal.clone(),
             supervisor: supervisor.clone(),
             shutdown: shutdown.clone(),
         })
@@ -125,9 +128,9 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let (grantor, requests) = mpsc::channel(1024);
         let format_level = FormatLevel::default();
         let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
-        let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor, tasks.clone());
+        let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor);
         let node = Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build();
-        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge }, identity.incarnation());
+        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal }, identity.incarnation());
         let membership = Membership::new(node.clone(), identity, pool);
         node.tasks.spawn_lasting("membership", membership.clone().run());
         node.tasks.spawn_lasting("hellos", membership.clone().repeat_hellos());
@@ -180,7 +183,8 @@ impl Parts {
     fn build(self) -> Arc<Node> {
         let Self { config, id, raft, states, format_level, retained, network, observer, tasks } = self;
         let filters = Filters::new();
-        let registry = Registry::new(filters.clone(), observer.clone());
+        let budget = Budget::new(usize::try_from(config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
+        let registry = Registry::new(filters.clone(), observer.clone(), budget.clone());
         let deliver = registry.clone();
         let incoming = Incoming::new(filters.clone(), Arc::new(move |message| deliver.deliver(&message)));
         let lease = Lease::new();
@@ -204,6 +208,7 @@ impl Parts {
             filters: filters.clone(),
             incoming: incoming.clone(),
             observer,
+            budget,
             unanswered: Unanswered::default(),
             is_nearly_full: AtomicBool::new(false),
             connections: AtomicU64::new(1),
@@ -230,7 +235,7 @@ impl Parts {
 }
 
 fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
-    spawn_leaders(node, inputs.leaders, inputs.judge);
+    spawn_leaders(node, inputs.leaders, inputs.judge, &inputs.fatal);
     for client in &node.router.shards {
         let run = client.clone().run(node.network.clone(), node.router.sessions.clone(), node.tasks.shutdown().clone());
         node.tasks.spawn_lasting("shard client", run);
@@ -271,7 +276,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
 }
 
 /// Starts the task of each shard's leader, which sleeps while another node leads the shard.
-fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge) {
+fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal: &Fatal) {
     let wills = WillPublisher {
         router: node.router.clone(),
         retained: node.retained.clone(),
@@ -285,6 +290,8 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge) {
         wills: Arc::new(wills),
         observer: node.router.observer.clone(),
         lease: node.config.fence.lease,
+        sessions_per_user: node.config.sessions.max_per_user.div_ceil(node.config.cluster.shards.into()) as usize,
+        sessions: node.sessions.clone(),
     });
     let shards = ShardId::all(node.config.cluster.shards).zip(&node.replicas);
     for ((shard, replica), inputs) in shards.zip(inputs) {
@@ -295,7 +302,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge) {
         let leader = Leader {
             shard,
             raft: node.raft.clone(),
-            rows,
+            bodies: StoredBodies { group: GroupId::shard(shard), rows, fatal: fatal.clone() },
             replica: replica.clone(),
             meta: node.meta.clone(),
             format_level: node.format_level.clone(),

@@ -179,6 +179,10 @@ pub struct Messages {
     pub retained_bytes: IntGauge,
     /// `mqtt.maxRetainedBytes` of the configuration.
     pub retained_bytes_limit: IntGauge,
+    /// Bytes that the connections of this node hold.
+    pub buffered_bytes: IntGauge,
+    /// Bytes above which the node slows them down.
+    pub buffered_bytes_limit: IntGauge,
 }
 
 impl Messages {
@@ -214,6 +218,12 @@ impl Messages {
             retained_bytes: make.gauge("retained_bytes", "Bytes of the retained messages in the cluster.")?,
             retained_bytes_limit: make
                 .gauge("retained_bytes_limit", "Maximum number of bytes of the retained messages in the cluster.")?,
+            buffered_bytes: make
+                .gauge("buffered_bytes", "Bytes of packets and messages that the connections of this node hold.")?,
+            buffered_bytes_limit: make.gauge(
+                "buffered_bytes_limit",
+                "Buffered bytes above which the node pauses publishers and closes clients that are behind.",
+            )?,
         })
     }
 }

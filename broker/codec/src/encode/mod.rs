@@ -3,7 +3,7 @@
 //! The body of a packet is measured and written by the same function, so that the remaining length is right. Rules of
 //! who may send which packet are up to the caller. A packet that the wire format cannot express is an [`EncodeError`].
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
 use crate::decode::kind;
 use crate::error::EncodeError;
@@ -12,12 +12,9 @@ use crate::varint;
 use crate::wire::{Count, Sink};
 
 mod connect;
-mod delivery;
 mod disconnect;
 mod publish;
 mod subscribe;
-
-pub use delivery::{Delivery, EncodedPublish};
 
 /// Appends one packet to `out`.
 ///
@@ -29,10 +26,26 @@ pub use delivery::{Delivery, EncodedPublish};
 pub fn encode(packet: &Packet, version: ProtocolVersion, out: &mut BytesMut) -> Result<(), EncodeError> {
     let len = body_len(packet, version)?;
     out.reserve(len.saturating_add(5));
-    out.u8(first_byte(packet));
-    out.varint(u32::try_from(len).unwrap_or(varint::MAX));
+    fixed_header(packet, len, out);
     body(packet, version, out);
     Ok(())
+}
+
+/// Appends one packet to `out`, except the payload of a PUBLISH. Returns that payload, which the caller sends next without a
+/// copy; it is empty for other packets.
+///
+/// # Errors
+/// Fails as [`encode`] does.
+pub fn encode_head(packet: &Packet, version: ProtocolVersion, out: &mut BytesMut) -> Result<Bytes, EncodeError> {
+    let Packet::Publish(message) = packet else { return encode(packet, version, out).map(|()| Bytes::new()) };
+    fixed_header(packet, body_len(packet, version)?, out);
+    publish::head(message, version, out);
+    Ok(message.payload.clone())
+}
+
+fn fixed_header(packet: &Packet, body_len: usize, out: &mut BytesMut) {
+    out.u8(first_byte(packet));
+    out.varint(u32::try_from(body_len).unwrap_or(varint::MAX));
 }
 
 impl Packet {

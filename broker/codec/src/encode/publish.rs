@@ -19,6 +19,12 @@ pub(super) fn flags(dup: bool, qos: QoS, retain: bool) -> u8 {
 }
 
 pub(super) fn publish<S: Sink>(publish: &Publish, version: ProtocolVersion, out: &mut S) {
+    head(publish, version, out);
+    out.raw(&publish.payload);
+}
+
+/// Encodes the variable header.
+pub(super) fn head<S: Sink>(publish: &Publish, version: ProtocolVersion, out: &mut S) {
     out.text(&publish.topic);
     if let Some(packet_id) = publish.packet_id {
         out.u16(packet_id.get());
@@ -26,27 +32,15 @@ pub(super) fn publish<S: Sink>(publish: &Publish, version: ProtocolVersion, out:
     if version == ProtocolVersion::V5 {
         put_list(out, |s| publish_properties(&publish.properties, s), |s| publish_properties(&publish.properties, s));
     }
-    out.raw(&publish.payload);
 }
 
 fn publish_properties<S: Sink>(properties: &PublishProperties, out: &mut S) {
-    receiver_properties(properties.message_expiry_interval, &properties.subscription_identifiers, out);
-    put_u16(out, id::TOPIC_ALIAS, properties.topic_alias);
-    message_properties(properties, out);
-}
-
-/// Encodes the properties that differ between receivers.
-pub(super) fn receiver_properties<S: Sink>(message_expiry_interval: Option<u32>, identifiers: &[u32], out: &mut S) {
-    put_u32(out, id::MESSAGE_EXPIRY_INTERVAL, message_expiry_interval);
-    for identifier in identifiers {
+    put_u32(out, id::MESSAGE_EXPIRY_INTERVAL, properties.message_expiry_interval);
+    for identifier in &properties.subscription_identifiers {
         out.u8(id::SUBSCRIPTION_IDENTIFIER);
         out.varint(*identifier);
     }
-}
-
-/// Encodes the properties that are forwarded unaltered to every receiver [MQTT-3.3.2-4], [MQTT-3.3.2-15] to
-/// [MQTT-3.3.2-20].
-pub(super) fn message_properties<S: Sink>(properties: &PublishProperties, out: &mut S) {
+    put_u16(out, id::TOPIC_ALIAS, properties.topic_alias);
     put_u8(out, id::PAYLOAD_FORMAT_INDICATOR, properties.payload_format_indicator.map(|format| format as u8));
     put_text(out, id::RESPONSE_TOPIC, properties.response_topic.as_ref());
     put_binary(out, id::CORRELATION_DATA, properties.correlation_data.as_ref());

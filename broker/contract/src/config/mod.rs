@@ -144,6 +144,8 @@ pub struct Mqtt {
     pub topic_alias_maximum: u16,
     /// Bytes of retained messages in the cluster.
     pub max_retained_bytes: u64,
+    /// Bytes that the connections of a node may hold together before it slows them down and closes those that are behind.
+    pub max_buffered_bytes: u64,
     /// Longest keep alive of MQTT 5 clients in seconds; 0 accepts any, and none.
     pub max_keep_alive: u16,
     /// Whether a subscription is granted whose filter the rules allow only in part. What they deny is not delivered.
@@ -164,6 +166,7 @@ impl Default for Mqtt {
             receive_maximum: 64,
             topic_alias_maximum: 32,
             max_retained_bytes: 256 << 20,
+            max_buffered_bytes: 128 << 20,
             max_keep_alive: 0,
             grants_in_part: false,
             rates: Rates::default(),
@@ -200,6 +203,8 @@ pub struct Sessions {
     pub queue_full_policy: QueueFullPolicy,
     /// Subscriptions of one session.
     pub max_subscriptions: u32,
+    /// Durable sessions of one user. Each shard admits an equal part of them.
+    pub max_per_user: u32,
 }
 
 impl Default for Sessions {
@@ -211,6 +216,7 @@ impl Default for Sessions {
             max_queued_bytes: 64 << 20,
             queue_full_policy: QueueFullPolicy::RejectNewest,
             max_subscriptions: 10_000,
+            max_per_user: 100_000,
         }
     }
 }

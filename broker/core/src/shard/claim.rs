@@ -103,7 +103,7 @@ impl ShardState {
         let (owner, id) = (self.next_owner(), self.header.last_session);
         let session = Session::new(Profile {
             holder: Some(claim.holder()),
-            client: claim.client.clone(),
+            client: claim.client,
             principal: claim.principal,
             owner,
             present: false,
@@ -117,8 +117,7 @@ impl ShardState {
             created_by: owner,
         });
         let answer = claimed(&session, 0);
-        self.clients.insert(claim.client, id);
-        self.sessions.insert(id, session);
+        self.insert_session(id, session);
         self.dirty.profiles.insert(id);
         self.effects.push(Effect::Ready(id));
         Outcome::Claimed(answer)

@@ -35,7 +35,8 @@ pub enum Operation {
     /// Sent by the node of the connection at each CONNECT, for transient sessions too. While the connection holds the
     /// session, a repetition gets the first answer again, except for `missed`. Outcomes: [`Outcome::Claimed`],
     /// [`Outcome::WrongPrincipal`], or [`Outcome::Stale`] if the node's epoch has ended or the claim is a repetition whose
-    /// connection has lost the session.
+    /// connection has lost the session. The leader answers [`Outcome::Known`] with `false` if there is no room for a new durable
+    /// session, and does not propose the claim.
     Claim(Claim),
     /// A connection has ended: its session goes offline, or is removed if its expiry is 0.
     ///
@@ -395,6 +396,13 @@ impl Claim {
     /// Returns the connection that holds the session after this claim.
     pub fn holder(&self) -> Holder {
         Holder { node: self.node, epoch: self.epoch, connection: self.connection }
+    }
+}
+
+impl Once {
+    /// Returns whether the key is that of a will.
+    pub fn is_will(&self) -> bool {
+        self.key.starts_with("w:")
     }
 }
 

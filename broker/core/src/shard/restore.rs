@@ -96,8 +96,7 @@ impl ShardState {
                 self.match_filter(id, &parsed, *options);
             }
         }
-        self.clients.insert(profile.client.clone(), id);
-        self.sessions.insert(id, Session::new(profile));
+        self.insert_session(id, Session::new(profile));
         Ok(())
     }
 

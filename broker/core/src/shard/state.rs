@@ -78,6 +78,8 @@ pub struct ShardState {
     pub(super) sessions: BTreeMap<SessionId, Session>,
     /// Numbers of the sessions, by client id.
     pub(super) clients: HashMap<Box<str>, SessionId>,
+    /// Number of durable sessions, by user name.
+    pub(super) durable_by_user: HashMap<Box<str>, usize>,
     /// Shared subscriptions.
     pub(super) shares: BTreeMap<ShareId, Share>,
     /// Numbers of the shares, by their text.
@@ -229,11 +231,27 @@ impl ShardState {
         }
     }
 
+    /// Adds a session that is new or restored.
+    pub(super) fn insert_session(&mut self, id: SessionId, session: Session) {
+        let profile = &session.profile;
+        if profile.durable {
+            *self.durable_by_user.entry(profile.principal.clone()).or_default() += 1;
+        }
+        self.clients.insert(profile.client.clone(), id);
+        self.sessions.insert(id, session);
+    }
+
     /// Removes a session with its rows; a will that is left is queued, since the session's end makes it due (MQTT 5,
     /// section 3.1.3.2.2).
     pub(super) fn remove_session(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.clients.remove(&session.profile.client);
+        let user = &session.profile.principal;
+        match self.durable_by_user.get_mut(user).filter(|_| session.profile.durable) {
+            Some(1) => drop(self.durable_by_user.remove(user)),
+            Some(count) => *count -= 1,
+            None => {}
+        }
         self.queue_will(session.profile.will.take(), rows);
         self.forget_slots(id, session.inbox.slots.drain(..), rows);
         for (filter, options) in &session.profile.subscriptions {
@@ -266,19 +284,24 @@ impl ShardState {
     }
 
     fn subscribe(&mut self, client: &str, owner: OwnerEpoch, subscriptions: &[Subscription]) -> Outcome {
-        let Some((id, _)) = self.held(client, owner) else { return Outcome::Stale };
-        Outcome::Subscribed(subscriptions.iter().map(|wanted| self.subscribe_one(id, wanted)).collect())
+        let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
+        let mut bytes = session.profile.subscriptions.keys().map(|filter| filter.len()).sum();
+        Outcome::Subscribed(subscriptions.iter().map(|wanted| self.subscribe_one(id, wanted, &mut bytes)).collect())
     }
 
-    fn subscribe_one(&mut self, id: SessionId, wanted: &Subscription) -> Subscribed {
+    /// `bytes` are those of all filters of the session, before and after.
+    fn subscribe_one(&mut self, id: SessionId, wanted: &Subscription, bytes: &mut usize) -> Subscribed {
         let (Some(session), Ok(filter)) = (self.sessions.get_mut(&id), matched(&wanted.filter)) else {
             return Subscribed::LimitReached;
         };
         let profile = &mut session.profile;
         let known = profile.subscriptions.contains_key(&wanted.filter);
-        let bytes = || profile.subscriptions.keys().map(|filter| filter.len()).sum::<usize>() + wanted.filter.len();
-        if !known && (profile.subscriptions.len() >= profile.limits.subscriptions as usize || bytes() > FILTER_BYTES) {
-            return Subscribed::LimitReached;
+        if !known {
+            let is_full = profile.subscriptions.len() >= profile.limits.subscriptions as usize;
+            if is_full || *bytes + wanted.filter.len() > FILTER_BYTES {
+                return Subscribed::LimitReached;
+            }
+            *bytes += wanted.filter.len();
         }
         let former = profile.subscriptions.insert(wanted.filter.clone(), wanted.options);
         self.dirty.profiles.insert(id);

@@ -1,7 +1,7 @@
 //! Sockets on their way to a connection.
 //!
 //! Sockets whose clients are not admitted yet have a bounded number of places, apart from the clients: strangers who say
-//! nothing keep no client out that is connected, and one address cannot take the places of all others.
+//! nothing keep no client out that is connected, and a few addresses cannot take the places of all others.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -15,6 +15,9 @@ use crate::rate::network;
 
 /// One address may take the places divided by this.
 const SHARE: usize = 2;
+/// The places divided by this are kept for addresses that have fewer than [`FEW`].
+const KEPT: usize = 4;
+const FEW: usize = 4;
 
 /// A socket that was accepted for a client.
 #[derive(Debug)]
@@ -72,14 +75,26 @@ pub(crate) struct Places(Arc<Mutex<Taken>>);
 #[derive(Debug)]
 struct Taken {
     free: usize,
-    /// Most places of one source.
-    share: usize,
+    all: usize,
     by_source: HashMap<IpAddr, usize>,
+}
+
+impl Taken {
+    /// Counts a place for the source. Returns `false` if it has too many.
+    fn count(&mut self, source: IpAddr) -> bool {
+        let share = self.all.div_ceil(SHARE);
+        let most = if self.free > self.all / KEPT { share } else { share.min(FEW) };
+        let has_room = self.by_source.get(&source).is_none_or(|count| *count < most);
+        if has_room {
+            *self.by_source.entry(source).or_default() += 1;
+        }
+        has_room
+    }
 }
 
 impl Places {
     pub(super) fn new(places: usize) -> Self {
-        Self(Arc::new(Mutex::new(Taken { free: places, share: places.div_ceil(SHARE), by_source: HashMap::new() })))
+        Self(Arc::new(Mutex::new(Taken { free: places, all: places, by_source: HashMap::new() })))
     }
 
     /// Takes a place, or returns `None` if there is none for this address. Without an address only the total counts.
@@ -87,13 +102,8 @@ impl Places {
         let source = address.map(network);
         let mut taken = self.0.lock();
         let free = taken.free.checked_sub(1)?;
-        if let Some(source) = source {
-            let share = taken.share;
-            let count = taken.by_source.entry(source).or_default();
-            if *count >= share {
-                return None;
-            }
-            *count += 1;
+        if source.is_some_and(|source| !taken.count(source)) {
+            return None;
         }
         taken.free = free;
         Some(Place { places: self.clone(), source })
@@ -111,15 +121,8 @@ impl Place {
     /// Counts the place for the address that a proxy names. Returns false if that has too many.
     pub(crate) fn assign(&mut self, address: IpAddr) -> bool {
         let source = network(address);
-        let mut taken = self.places.0.lock();
-        let share = taken.share;
-        let count = taken.by_source.entry(source).or_default();
-        if *count >= share {
-            return false;
-        }
-        *count += 1;
-        self.source = Some(source);
-        true
+        self.source = self.places.0.lock().count(source).then_some(source);
+        self.source.is_some()
     }
 }
 
@@ -154,6 +157,15 @@ mod tests {
         assert!(take("2001:db8::3").is_some());
         drop(others);
         assert!(places.0.lock().by_source.is_empty() && places.0.lock().free == 4);
+    }
+
+    #[test]
+    fn a_hundred_addresses_leave_places_for_others() {
+        let places = Places::new(5000);
+        let take = |last: u8| places.take(Some([192, 0, 2, last].into()));
+        let held: Vec<Place> = (0..100).flat_map(|last| std::iter::from_fn(move || take(last))).collect();
+        assert_eq!(held.len(), 3750 + 98 * FEW);
+        assert!(take(100).is_some());
     }
 
     #[test]

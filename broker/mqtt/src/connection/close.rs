@@ -65,9 +65,11 @@ reasons! {
         Fenced = "fenced",
         /// The queue of a transient session was full.
         QueueFull = "queue_full",
+        /// The connections of the node held too much memory, and this one was behind.
+        MemoryLimit = "memory_limit",
         /// An MQTT 3.1.1 client had more unacknowledged publishes than the server holds for too long.
         PublishStalled = "publish_stalled",
-        /// No queue took a publish, which an acknowledgement of MQTT 3.1.1 cannot express.
+        /// No queue took a publish, and no acknowledgement could say so: in MQTT 3.1.1, or for a repeated QoS 2 publish.
         PublishRefused = "publish_refused",
         /// A task of the connection or of its session panicked.
         InternalError = "internal_error",
@@ -189,6 +191,10 @@ impl From<Close> for Ending {
                 Self::told(Closed::InternalError, ReasonCode::ImplementationSpecificError, "session failed")
             }
             Close::QueueFull => Self::told(Closed::QueueFull, ReasonCode::QuotaExceeded, "session queue is full"),
+            Close::MemoryLimit => {
+                let detail = "connections hold too much of the node's memory, and this client is behind";
+                Self::told(Closed::MemoryLimit, ReasonCode::QuotaExceeded, detail)
+            }
         }
     }
 }

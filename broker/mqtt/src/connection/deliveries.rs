@@ -30,7 +30,7 @@ pub(super) struct Deliveries {
     /// Progress of each delivery that was sent.
     stages: BTreeMap<PacketId, Stage>,
     /// Deliveries that were not sent, oldest first.
-    waiting: VecDeque<Delivery>,
+    waiting: VecDeque<Box<Delivery>>,
     /// Receive Maximum of the client ([MQTT-3.3.4-9]).
     receive_maximum: u16,
 }
@@ -41,7 +41,7 @@ impl Deliveries {
     }
 
     /// Returns the delivery if it may be sent now. Otherwise it is kept for [`next`](Self::next).
-    pub(super) fn admit(&mut self, delivery: Delivery) -> Option<Delivery> {
+    pub(super) fn admit(&mut self, delivery: Box<Delivery>) -> Option<Box<Delivery>> {
         if delivery.message.qos == QoS::AtMostOnce || (self.waiting.is_empty() && self.has_room()) {
             return Some(delivery);
         }
@@ -50,8 +50,12 @@ impl Deliveries {
     }
 
     /// Takes the oldest kept delivery, if the client may receive it now.
-    pub(super) fn next(&mut self) -> Option<Delivery> {
+    pub(super) fn next(&mut self) -> Option<Box<Delivery>> {
         if self.has_room() { self.waiting.pop_front() } else { None }
+    }
+
+    pub(super) fn has_unacknowledged(&self) -> bool {
+        !self.stages.is_empty()
     }
 
     fn has_room(&self) -> bool {

@@ -233,6 +233,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     let parts = Parts {
         session,
         events,
+        backlog: connected.backlog,
         is_resumed: present,
         filters,
         slot,

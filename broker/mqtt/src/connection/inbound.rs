@@ -15,22 +15,28 @@ use super::packet_ids::Admission;
 use super::replies::{Order, Reply};
 use crate::session::{Ended, Message, Published, Session, Sessions};
 
-/// Time after which a publisher of MQTT 3.1.1 is disconnected because there is no room for its message. It cannot be refused
-/// in another way, and sends the message again when it is back: until then it can take what is queued for it.
+/// Time after which a publisher is disconnected if there is no room for its message and no acknowledgement may say so. It sends
+/// the message again when it is back: until then it can take what is queued for it.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
-    /// Handles one packet of `size` bytes.
+    /// Handles one packet of `size` bytes. Adds the delivery that it completes to `completed`, of which the caller tells the
+    /// session.
     ///
     /// # Errors
     /// Returns how the connection ends.
-    pub(super) fn on_packet(&mut self, packet: Packet, size: usize) -> Result<(), Ending> {
+    pub(super) fn on_packet(
+        &mut self,
+        packet: Packet,
+        size: usize,
+        completed: &mut Vec<PacketId>,
+    ) -> Result<(), Ending> {
         match packet {
             Packet::Publish(publish) => self.on_publish(publish, size)?,
-            Packet::PubAck(ack) => self.on_puback(ack.packet_id)?,
+            Packet::PubAck(ack) => completed.push(self.on_puback(ack.packet_id)?),
             Packet::PubRec(ack) => self.on_pubrec(&ack)?,
             Packet::PubRel(ack) => self.on_pubrel(ack.packet_id)?,
-            Packet::PubComp(ack) => self.on_pubcomp(ack.packet_id)?,
+            Packet::PubComp(ack) => completed.push(self.on_pubcomp(ack.packet_id)?),
             Packet::Subscribe(subscribe) => self.on_subscribe(&subscribe, size)?,
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(&unsubscribe, size)?,
             Packet::PingReq => self.push(&Packet::PingResp)?,
@@ -60,10 +66,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
         let size = size + properties.user_properties.len() * size_of::<(MqttStr, MqttStr)>();
         let message = Message { topic, payload, qos, retain, properties };
-        // A QoS 2 publish that is repeated may have been taken before, and would be taken twice after a refusal.
-        let may_be_taken = dup && qos == QoS::ExactlyOnce;
-        if !may_be_taken && !self.session.has_room(&message) {
-            self.refuse_publish(qos, packet_id);
+        if (self.is_out_of_room && packet_id.is_some()) || !self.session.has_room(&message) {
+            self.refuse_publish(qos, packet_id, dup);
             return Ok(());
         }
         let Some(id) = packet_id else {
@@ -78,12 +82,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Refuses a publish for which there is no room. One of QoS 0 is dropped.
-    fn refuse_publish(&mut self, qos: QoS, packet_id: Option<PacketId>) {
+    fn refuse_publish(&mut self, qos: QoS, packet_id: Option<PacketId>, dup: bool) {
         let Some(id) = packet_id else { return };
-        let pause = if self.version == ProtocolVersion::V5 { Duration::ZERO } else { REFUSAL_PAUSE };
-        let reply = acknowledgement(qos);
-        let refused = tokio::time::sleep(pause).map(move |()| reply(id, ReasonCode::QuotaExceeded));
-        self.replies.push(Order::Publish, 0, refused);
+        // A QoS 2 publish that is repeated may have been taken before, and would be taken twice after a refusal.
+        let may_be_taken = dup && qos == QoS::ExactlyOnce;
+        if self.version == ProtocolVersion::V5 && !may_be_taken {
+            self.replies.push(Order::Publish, 0, ready(acknowledgement(qos)(id, ReasonCode::QuotaExceeded)));
+        } else {
+            self.is_out_of_room = true;
+            self.replies.push(Order::Publish, 0, tokio::time::sleep(REFUSAL_PAUSE).map(|()| Reply::NoRoom));
+        }
     }
 
     /// Checks the server's receive maximum for MQTT 5 clients ([MQTT-3.3.4-7]).
@@ -112,18 +120,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    fn on_puback(&mut self, id: PacketId) -> Result<(), Ending> {
+    fn on_puback(&mut self, id: PacketId) -> Result<PacketId, Ending> {
         self.deliveries.acknowledged(id)?;
-        self.session.acknowledge(id);
         self.deliver_waiting();
-        Ok(())
+        Ok(id)
     }
 
-    fn on_pubcomp(&mut self, id: PacketId) -> Result<(), Ending> {
+    fn on_pubcomp(&mut self, id: PacketId) -> Result<PacketId, Ending> {
         self.deliveries.completed(id)?;
-        self.session.acknowledge(id);
         self.deliver_waiting();
-        Ok(())
+        Ok(id)
     }
 
     /// Handles PUBREC: the client received a QoS 2 message, or refuses it ([MQTT-4.3.3-4]).

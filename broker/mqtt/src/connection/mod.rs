@@ -34,6 +34,7 @@ mod handshake;
 mod inbound;
 mod keep_alive;
 mod limits;
+mod memory;
 mod meter;
 mod open;
 mod outbound;
@@ -41,7 +42,9 @@ mod owned;
 mod pace;
 mod packet_ids;
 mod quota;
+mod refusals;
 mod replies;
+mod rules;
 mod slots;
 mod subscribe;
 #[cfg(test)]
@@ -54,7 +57,7 @@ use covey_contract::config::Listener;
 use covey_supervise::caught;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
-use tracing::{Instrument, info, info_span};
+use tracing::{Instrument, info_span};
 
 pub use arrival::ClientCount;
 pub(crate) use arrival::{Arrival, Places};
@@ -66,6 +69,7 @@ pub use limits::Limits;
 use self::flapping::Detector;
 use self::meter::Meters;
 use self::quota::Accounts;
+use self::refusals::RefusalLog;
 use self::slots::{Slots, permits};
 use crate::session::Sessions;
 
@@ -91,6 +95,8 @@ pub struct Context<N, G> {
     flapping: Option<Arc<Detector>>,
     /// What users with quotas take of the node.
     accounts: Arc<Accounts>,
+    /// Bounds the log lines about refused sockets.
+    refusals: Arc<RefusalLog>,
     /// Ends the connections when the node stops.
     drain: Drain,
 }
@@ -117,6 +123,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             meters: Meters::new(limits.rates),
             flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
             accounts: Arc::default(),
+            refusals: Arc::default(),
             sessions,
             guard,
             observer,
@@ -137,6 +144,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             meters: self.meters.of_listener(listener.rates, self.limits.rates),
             flapping: self.flapping.clone(),
             accounts: self.accounts.clone(),
+            refusals: self.refusals.clone(),
             drain: self.drain.clone(),
             guard,
             limits,
@@ -161,6 +169,10 @@ impl<N: Sessions, G: Guard> Context<N, G> {
 
     pub(crate) fn limits(&self) -> &Limits {
         &self.limits
+    }
+
+    pub(crate) fn refusals(&self) -> &RefusalLog {
+        &self.refusals
     }
 
     pub(crate) fn drain(&self) -> &Drain {
@@ -199,7 +211,7 @@ where
         Ok(Err(refused)) => {
             let handshake::RefusedClient { refusal, output } = *refused;
             context.observer.rejected(refusal.rejected);
-            info!(reason = refusal.rejected.text(), detail = %refusal.detail, "connection refused");
+            context.refusals.write(None, refusal.rejected, &refusal.detail);
             wire::say_goodbye(io, output, None).await;
         }
     }

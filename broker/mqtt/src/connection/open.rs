@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_codec::packet::{Connect, Disconnect};
-use covey_codec::{MqttStr, Packet, ProtocolVersion, QoS, ReasonCode};
+use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;
@@ -24,17 +25,19 @@ use super::aliases::{Aliases, SentAliases};
 use super::auth::Login;
 use super::close::{Closed, Ending};
 use super::deliveries::Deliveries;
-use super::denials::{LOGGED_TOPIC, WillHead};
+use super::denials::WillHead;
 use super::filters::Filters;
 use super::guard::{Guard, Principal};
 use super::keep_alive::KeepAlive;
+use super::memory::Memory;
 use super::owned::Owned;
 use super::pace::Pace;
 use super::packet_ids::PacketIds;
 use super::quota::Seat;
-use super::replies::{Order, Replies, Reply};
+use super::replies::{Replies, Reply};
 use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodbye};
+use crate::budget::Backlog;
 use crate::session::{Event, Session, Sessions};
 
 /// Most events of the session that are handled in one turn.
@@ -51,6 +54,7 @@ const NO_DEADLINE: Duration = Duration::from_hours(24);
 pub(super) struct Parts<N: Sessions, G: Guard> {
     pub(super) session: Owned<N::Session>,
     pub(super) events: mpsc::Receiver<Event>,
+    pub(super) backlog: Backlog,
     pub(super) is_resumed: bool,
     /// Filters of a resumed session.
     pub(super) filters: Vec<MqttStr>,
@@ -121,15 +125,19 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     /// Filters of the session.
     pub(super) filters: Filters,
     /// Bytes read but not decoded.
-    input: Input,
+    pub(super) input: Input,
+    /// Its part in the budget of the node.
+    pub(super) memory: Memory,
     /// Events from the node.
     events: mpsc::Receiver<Event>,
     /// Keep alive timer.
     keep_alive: KeepAlive,
     /// What the client may still send; `None` if its rates are not limited.
-    pace: Option<Box<Pace>>,
+    pub(super) pace: Option<Box<Pace>>,
     /// Time since which too many publishes are unacknowledged and none has been acknowledged; `None` if there are not.
     pub(super) stalled: Option<Instant>,
+    /// Whether a publish was neither taken nor refused, for lack of room. Later ones must not overtake its repetition.
+    pub(super) is_out_of_room: bool,
     /// Whether the client accepts reason strings ([MQTT-3.1.2-29]).
     pub(super) wants_reasons: bool,
     /// Whether deliveries are checked against the rules: there may be messages of subscriptions that are allowed in
@@ -142,10 +150,13 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     /// Revision of the access rules.
     revision: watch::Receiver<u64>,
     /// Counts the client towards `max_connections`.
-    _slot: Slot,
+    slot: Slot,
     /// `None` if the client has neither an Authentication Method nor a certificate.
     pub(super) login: Option<Box<Login<G::Exchange>>>,
 }
+
+/// The last bytes for a client, and the commit for which the close waits.
+type Goodbye = (Output, Option<BoxFuture<'static, ()>>);
 
 /// What ended a wait of the loop.
 enum Wake {
@@ -184,15 +195,17 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             deliveries: Deliveries::new(parts.accepts.receive_maximum),
             filters,
             input,
+            memory: Memory::new(parts.backlog),
             events: parts.events,
             keep_alive: parts.keep_alive,
             stalled: None,
+            is_out_of_room: false,
             wants_reasons: parts.accepts.reasons,
             checks_deliveries,
             denials: 0,
             will: parts.will,
             revision: parts.revision,
-            _slot: parts.slot,
+            slot: parts.slot,
             login: parts.login,
         })
     }
@@ -200,11 +213,19 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Serves the client until the connection ends.
     pub(super) async fn run<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, mut io: IO) {
         info!(user = self.principal.name(), "connection opened");
-        let mut ending = self.serve(&mut io).await;
+        let ending = self.serve(&mut io).await;
+        let (_slot, goodbye) = self.end(ending);
+        if let Some((output, committed)) = goodbye {
+            say_goodbye(io, output, committed).await;
+        }
+    }
+
+    /// Ends the session and frees all that the connection holds, except its slot and what is left to send.
+    fn end(mut self, mut ending: Ending) -> (Slot, Option<Goodbye>) {
         ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
         // Frees its seat before the client learns of the end.
         self.pace = None;
-        let Self { context, version, session, mut output, .. } = *self;
+        let Self { context, version, session, mut output, slot, .. } = self;
         // A client that has sent DISCONNECT may wait for the close and then connect to another node, which must find its will
         // dropped ([MQTT-3.14.4-3]).
         let committed = session.end(ending.ended).filter(|_| ending.closed == Closed::Client);
@@ -220,9 +241,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 context.observer.sent(&packet);
             }
         }
-        if ending.closed != Closed::WriteTimeout {
-            say_goodbye(io, output, committed).await;
-        }
+        let reads_nothing =
+            matches!(ending.closed, Closed::WriteTimeout | Closed::MemoryLimit) && output.stalled().is_some();
+        (slot, (!reads_nothing).then_some((output, committed)))
     }
 
     /// Runs the loop and returns how the connection ends.
@@ -288,6 +309,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             sent => self.context.observer.bytes_sent(sent),
         }
         self.watch_held_publishes();
+        self.charge_memory()?;
         // The write may have made room for packets that are buffered already: nothing else wakes the loop for them.
         Ok(has_more && self.is_readable())
     }
@@ -316,6 +338,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         if let Some(pace) = &mut self.pace {
             pace.resume();
         }
+        let mut completed = Vec::new();
+        let has_more = self.handle_packets(&mut completed);
+        // Also if the connection ends: a DISCONNECT may follow the last PUBACK at once.
+        if !completed.is_empty() {
+            self.session.acknowledge_all(&completed);
+        }
+        has_more
+    }
+
+    fn handle_packets(&mut self, completed: &mut Vec<PacketId>) -> Result<bool, Ending> {
         for _ in 0..PACKETS_PER_TURN {
             if !self.is_readable() {
                 break;
@@ -326,17 +358,18 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if let Some(pace) = &mut self.pace {
                 pace.count(&packet, size);
             }
-            self.on_packet(packet, size)?;
+            self.on_packet(packet, size, completed)?;
         }
         Ok(true)
     }
 
-    /// Returns whether further packets may be read: the output and the queues of replies have room, and the client keeps its
-    /// rates.
-    fn is_readable(&self) -> bool {
+    /// Returns whether further packets may be read: the output, the queues of replies and the node have room, and the client
+    /// keeps its rates.
+    pub(super) fn is_readable(&self) -> bool {
         let requests = self.replies.held_requests();
         let has_room = requests.count < HELD_REQUESTS_MAX && requests.bytes <= self.context.limits.held_bytes_max;
-        self.output.has_room() && has_room && !self.holds_too_much() && self.paused_until().is_none()
+        let is_paused = self.holds_too_much() || self.paused_until().is_some() || self.waits_for_memory();
+        self.output.has_room() && has_room && !is_paused
     }
 
     /// Returns the end of the pause of a client that sends too fast.
@@ -361,14 +394,15 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
     }
 
-    /// Returns the earliest deadline: write timeout, stall timeout, keep alive, the end of a pause or of the client's token.
+    /// Returns the earliest deadline: write timeout, stall timeout, keep alive, the end of a pause or of the client's token,
+    /// or a look at the node's memory.
     fn deadline(&self) -> Instant {
         let limits = &self.context.limits;
         let write = self.output.stalled().map(|since| since + limits.write_timeout);
         let stall = self.stalled.map(|since| since + limits.stall_timeout);
         let silence = self.keep_alive.deadline().filter(|_| self.is_readable());
-        let earliest = [write, stall, silence, self.paused_until(), self.principal.ends()].into_iter().flatten().min();
-        earliest.unwrap_or_else(|| Instant::now() + NO_DEADLINE)
+        let deadlines = [write, stall, silence, self.paused_until(), self.principal.ends(), self.memory.next_look()];
+        deadlines.into_iter().flatten().min().unwrap_or_else(|| Instant::now() + NO_DEADLINE)
     }
 
     /// Ends the connection if a deadline has passed.
@@ -382,6 +416,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             let detail = "too many publishes are unacknowledged";
             return Err(Ending::silent(Closed::PublishStalled, detail));
         }
+        self.look_at_memory(now)?;
         if self.principal.ends().is_some_and(|end| now >= end) {
             return Err(Ending::told(Closed::Revoked, ReasonCode::MaximumConnectTime, "the client's token has ended"));
         }
@@ -396,59 +431,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             return Err(Ending::told(Closed::KeepAliveTimeout, ReasonCode::KeepAliveTimeout, "keep alive timed out"));
         }
         Ok(())
-    }
-
-    /// Refreshes the principal and its subscriptions under the new rules, unless the client is banned or its certificate is
-    /// refused.
-    fn on_rules(&mut self) -> Result<(), Ending> {
-        self.login.as_deref().map_or(Ok(()), Login::check_certificate)?;
-        if let Some(ban) = self.context.guard.ban_of(self.principal.name(), &self.client_id, self.peer) {
-            // DISCONNECT has no code for a ban (3.14.2.1).
-            return Err(Ending::told(Closed::Banned, ReasonCode::AdministrativeAction, ban));
-        }
-        let fresh = self.context.guard.refresh(&self.principal, &self.client_id);
-        let Some(principal) = fresh else {
-            return Err(Ending::told(
-                Closed::Revoked,
-                ReasonCode::NotAuthorized,
-                "user was removed or may no longer use the client id",
-            ));
-        };
-        self.set_principal(principal);
-        Ok(())
-    }
-
-    /// Puts the rights of this principal in force, unless they are.
-    pub(super) fn set_principal(&mut self, principal: Arc<G::Principal>) {
-        if !Arc::ptr_eq(&principal, &self.principal) {
-            if principal.quotas() != self.principal.quotas() {
-                let seat = self.context.accounts.keep(&*principal, &self.client_id);
-                self.pace = Pace::new(&self.context, principal.name(), self.peer, seat);
-            }
-            self.principal = principal;
-            self.denials = 0;
-            self.checks_deliveries = true;
-            self.revoke_subscriptions();
-        }
-    }
-
-    /// Removes the subscriptions that the rules do not allow.
-    fn revoke_subscriptions(&mut self) {
-        let (principal, client_id) = (&self.principal, &self.client_id);
-        let in_part = self.context.limits.grants_in_part;
-        let revoked = self.filters.revoke(|filter, qos| {
-            principal.may_subscribe(client_id, filter, qos).is_ok()
-                || (in_part && principal.may_subscribe_in_part(client_id, filter, qos))
-        });
-        let Some(first) = revoked.first() else { return };
-        let filter: String = first.chars().take(LOGGED_TOPIC).collect();
-        info!(count = revoked.len(), ?filter, "subscriptions revoked");
-        self.record("subscribe", first, "the rules no longer allow it: the subscription was removed");
-        for _ in &revoked {
-            self.context.observer.subscription_revoked();
-        }
-        let done = self.session.unsubscribe(revoked);
-        self.replies.push(Order::Subscription, 0, done.map(|_| Reply::Revoked));
     }
 }
 

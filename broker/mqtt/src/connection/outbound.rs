@@ -16,8 +16,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_event(&mut self, event: Event) -> Result<(), Ending> {
         match event {
             Event::Deliver(delivery) => {
-                if let Some(delivery) = self.deliveries.admit(*delivery) {
-                    self.deliver(delivery);
+                if let Some(delivery) = self.deliveries.admit(delivery) {
+                    self.deliver(*delivery);
                 }
                 Ok(())
             }
@@ -73,6 +73,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 self.packet_ids.free(packet_id);
                 Packet::UnsubAck(UnsubAck { packet_id, properties: AckProperties::default(), reasons })
             }
+            Reply::NoRoom => {
+                return Err(Ending::told(Closed::PublishRefused, ReasonCode::QuotaExceeded, "no room for a publish"));
+            }
             Reply::Revoked => return Ok(()),
         };
         self.push(&packet)
@@ -91,7 +94,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Sends the kept deliveries that the client's receive maximum allows.
     pub(super) fn deliver_waiting(&mut self) {
         while let Some(delivery) = self.deliveries.next() {
-            self.deliver(delivery);
+            self.deliver(*delivery);
         }
     }
 
@@ -108,7 +111,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             return;
         }
         let mut properties = message.properties;
-        let has_expired = age(&mut properties.message_expiry_interval, since.elapsed());
+        let has_expired = since.is_some_and(|since| age(&mut properties.message_expiry_interval, since.elapsed()));
         // A message that may have been sent before is sent again in any case ([MQTT-4.3.3-7]).
         if has_expired && !dup {
             self.context.observer().dropped_expired(qos);

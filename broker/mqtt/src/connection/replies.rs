@@ -26,6 +26,8 @@ pub(super) enum Reply {
     /// PUBACK or PUBREC for a PUBLISH that the rules deny.
     Denied(PacketId, QoS, Denied),
     UnsubAck(PacketId, Vec<ReasonCode>),
+    /// There is no room for a PUBLISH, and no acknowledgement may say so: the connection ends.
+    NoRoom,
     /// Subscriptions that the rules no longer allow were removed; nothing is sent.
     Revoked,
 }
@@ -90,6 +92,11 @@ impl Replies {
     /// Returns the other requests that wait for their reply.
     pub(super) fn held_requests(&self) -> Waiting {
         waiting([&self.exchanges, &self.subscriptions])
+    }
+
+    /// Returns the bytes of all packets that wait for their reply.
+    pub(super) fn bytes(&self) -> usize {
+        waiting([&self.publishes, &self.exchanges, &self.subscriptions]).bytes
     }
 
     /// Returns the next reply that is ready; waits if there is none.

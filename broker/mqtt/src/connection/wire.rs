@@ -3,6 +3,7 @@
 //! Only the functions that do I/O are generic over the stream. Invariant: an idle connection holds no buffer; both
 //! buffers are freed when they become empty.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
@@ -10,11 +11,14 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, BytesMut};
-use covey_codec::{DecodeError, Decoder, EncodeError, Packet, ProtocolVersion, encode};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use covey_codec::{DecodeError, Decoder, EncodeError, Packet, ProtocolVersion, encode, encode_head};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
+
+use crate::budget::ALLOWANCE;
 
 /// Bytes of a read into an empty buffer. They go to the stack first, so that waiting for a read allocates nothing.
 const STACK_READ: usize = 8 * 1024;
@@ -22,6 +26,8 @@ const STACK_READ: usize = 8 * 1024;
 const HEAP_READ: usize = 16 * 1024;
 /// Unsent bytes above which a connection handles no more events or packets.
 const HIGH_WATER: usize = 64 * 1024;
+/// Bytes of a payload from which on it is sent from the buffer that all its receivers share, instead of a copy.
+const SHARED_PAYLOAD: usize = 16 * 1024;
 /// Time to send the last packet and for the peer to close.
 const LINGER: Duration = Duration::from_secs(1);
 /// Time for which the close waits for the end of the session, which may take an election.
@@ -40,6 +46,8 @@ pub(super) struct Input {
     bytes: BytesMut,
     /// Most bytes that may be buffered.
     limit: usize,
+    /// Largest packet in bytes that the decoder accepts.
+    max_packet_size: usize,
 }
 
 impl Input {
@@ -49,7 +57,7 @@ impl Input {
         let limit = usize::try_from(max_packet_size).unwrap_or(usize::MAX);
         let decoder = Decoder::new(limit).with_connect_limit(connect_size_max);
         let decoder = decoder.with_forwarded_user_properties(USER_PROPERTIES_MAX);
-        Self { decoder, bytes: BytesMut::new(), limit: FIRST_READ }
+        Self { decoder, bytes: BytesMut::new(), limit: FIRST_READ, max_packet_size: limit }
     }
 
     /// Returns the size in bytes of the first packet if it exceeds the bytes that may be buffered.
@@ -67,6 +75,35 @@ impl Input {
     /// Removes the bound of the buffer. From now on the decoder and the reply queues bound the client.
     pub(super) fn open(&mut self) {
         self.limit = usize::MAX;
+    }
+
+    /// Returns the bytes that the buffer occupies.
+    pub(super) fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    /// Returns the size of the next packet, if it is incomplete and [`ALLOWANCE`] of it is buffered.
+    fn large_packet(&self) -> Option<usize> {
+        let buffered = self.bytes.len();
+        if buffered < ALLOWANCE { None } else { Decoder::announced(&self.bytes).filter(|size| *size > buffered) }
+    }
+
+    /// Returns whether the buffer has to grow for the rest of a large packet.
+    pub(super) fn needs_room(&self) -> bool {
+        self.large_packet().is_some_and(|size| size > self.capacity())
+    }
+
+    /// Returns the size of a large packet that has its room and is incomplete; 0 if there is none.
+    pub(super) fn reserved(&self) -> usize {
+        self.large_packet().filter(|size| *size <= self.capacity()).unwrap_or(0)
+    }
+
+    /// Makes room for the rest of a large packet and the read that completes it. All or nothing: clients with half a packet
+    /// each could fill the budget, and none could go on.
+    pub(super) fn reserve_packet(&mut self) {
+        // The decoder may not have seen the size yet.
+        let size = self.large_packet().unwrap_or(0).min(self.max_packet_size);
+        self.bytes.reserve((size + HEAP_READ).saturating_sub(self.bytes.len()));
     }
 
     /// Returns the protocol version once CONNECT has been decoded that far.
@@ -87,6 +124,9 @@ impl Input {
         let size = before - self.bytes.len();
         if self.bytes.is_empty() {
             self.bytes = BytesMut::new();
+        } else if size > ALLOWANCE {
+            // One byte of the next packet would keep the whole buffer.
+            self.bytes = BytesMut::from(&self.bytes[..]);
         }
         Ok(packet.map(|packet| (packet, size)))
     }
@@ -132,7 +172,9 @@ impl From<EncodeError> for Unsent {
 /// The writing half.
 #[derive(Debug)]
 pub(super) struct Output {
-    /// Encoded bytes that are not written.
+    /// Shared payloads that are not written, each behind the encoded bytes that come before it.
+    earlier: VecDeque<(Bytes, Bytes)>,
+    /// Encoded bytes that are not written, behind all of `earlier`.
     bytes: BytesMut,
     version: ProtocolVersion,
     /// Maximum packet size of the client in bytes.
@@ -149,7 +191,15 @@ impl Output {
     /// Creates an output that encodes for `version` and queues no packet larger than `limit` bytes.
     pub(super) fn new(version: ProtocolVersion, limit: Option<u32>) -> Self {
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-        Self { bytes: BytesMut::new(), version, limit, unflushed: false, stalled: None, taken: 0 }
+        Self {
+            earlier: VecDeque::new(),
+            bytes: BytesMut::new(),
+            version,
+            limit,
+            unflushed: false,
+            stalled: None,
+            taken: 0,
+        }
     }
 
     /// Queues one packet.
@@ -157,6 +207,9 @@ impl Output {
     /// # Errors
     /// Fails if the packet is too large for the client or cannot be encoded. Nothing is queued then.
     pub(super) fn push(&mut self, packet: &Packet) -> Result<(), Unsent> {
+        if matches!(packet, Packet::Publish(publish) if publish.payload.len() >= SHARED_PAYLOAD) {
+            return self.push_shared(packet);
+        }
         let begin = self.bytes.len();
         encode(packet, self.version, &mut self.bytes)?;
         if self.bytes.len() - begin > self.limit {
@@ -164,6 +217,25 @@ impl Output {
             return Err(Unsent::TooLarge);
         }
         Ok(())
+    }
+
+    fn push_shared(&mut self, packet: &Packet) -> Result<(), Unsent> {
+        if packet.encoded_len(self.version)? > self.limit {
+            return Err(Unsent::TooLarge);
+        }
+        let payload = encode_head(packet, self.version, &mut self.bytes)?;
+        self.earlier.push_back((std::mem::take(&mut self.bytes).freeze(), payload));
+        Ok(())
+    }
+
+    /// Returns the bytes that are not written.
+    pub(super) fn len(&self) -> usize {
+        self.earlier.iter().map(|(head, payload)| head.len() + payload.len()).sum::<usize>() + self.bytes.len()
+    }
+
+    /// Returns the bytes that the output occupies besides shared payloads.
+    pub(super) fn copied(&self) -> usize {
+        self.earlier.iter().map(|(head, _)| head.len()).sum::<usize>() + self.bytes.capacity()
     }
 
     /// Queues a CONNACK or DISCONNECT, without its optional hint if it is too large for the client with it. Returns the packet
@@ -182,7 +254,7 @@ impl Output {
 
     /// Returns whether further packets may be queued.
     pub(super) fn has_room(&self) -> bool {
-        self.bytes.len() < HIGH_WATER
+        self.len() < HIGH_WATER
     }
 
     /// Returns the time since which the stream accepts no bytes although some are waiting.
@@ -196,16 +268,26 @@ impl Output {
     }
 
     fn is_idle(&self) -> bool {
-        self.bytes.is_empty() && !self.unflushed
+        self.len() == 0 && !self.unflushed
+    }
+
+    /// Returns the next bytes to write; `None` if there are none.
+    fn front(&mut self) -> Option<&mut dyn Buf> {
+        self.earlier.pop_front_if(|(_, payload)| payload.is_empty());
+        match self.earlier.front_mut() {
+            Some((head, payload)) => Some(if head.is_empty() { payload } else { head }),
+            None if self.bytes.is_empty() => None,
+            None => Some(&mut self.bytes),
+        }
     }
 
     /// Writes as much as the stream accepts. Ready when everything is written and flushed.
     fn poll_write<IO: AsyncWrite + Unpin>(&mut self, io: &mut IO, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.bytes.is_empty() {
-            match Pin::new(&mut *io).poll_write(cx, &self.bytes) {
+        while let Some(front) = self.front() {
+            match Pin::new(&mut *io).poll_write(cx, front.chunk()) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(Ok(taken)) => {
-                    self.bytes.advance(taken);
+                    front.advance(taken);
                     self.taken += taken;
                     self.stalled = None;
                     self.unflushed = true;
@@ -217,9 +299,7 @@ impl Output {
                 }
             }
         }
-        if self.bytes.capacity() > 0 {
-            self.bytes = BytesMut::new();
-        }
+        (self.earlier, self.bytes) = Default::default();
         if self.unflushed {
             match Pin::new(io).poll_flush(cx) {
                 Poll::Ready(done) => {
@@ -331,6 +411,10 @@ pub(super) async fn say_goodbye<IO: AsyncRead + AsyncWrite + Unpin>(
 async fn read_to_end<IO: AsyncRead + Unpin>(io: &mut IO) -> io::Result<()> {
     // On the heap: the task of every connection has room for its largest state.
     let mut rest = vec![0; 512];
-    while io.read(&mut rest).await? > 0 {}
+    while io.read(&mut rest).await? > 0 {
+        rest.resize(HEAP_READ, 0);
+        // The peer may have megabytes on their way.
+        yield_now().await;
+    }
     Ok(())
 }

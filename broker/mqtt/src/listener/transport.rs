@@ -14,7 +14,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite;
 use tokio_util::either::Either;
-use tracing::{debug, info};
+use tracing::debug;
 
 use super::certificate::Certificate;
 use super::proxy;
@@ -110,7 +110,7 @@ impl Transport {
             // the log.
             debug!(%peer, detail = %refused, "connection refused");
         } else {
-            info!(%peer, reason = reason.text(), detail = %refused, "connection refused");
+            context.refusals().write(Some(peer), reason, &refused);
         }
     }
 

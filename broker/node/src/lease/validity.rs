@@ -69,6 +69,9 @@ impl Lease {
     /// # Errors
     /// Returns [`EpochOver`] if the epoch is over.
     pub(crate) async fn until_valid(&self, epoch: NodeEpoch) -> Result<(), EpochOver> {
+        if self.is_valid(epoch) {
+            return Ok(());
+        }
         let mut changes = self.state.subscribe();
         loop {
             {

@@ -40,7 +40,8 @@ pub(crate) enum Verdict {
         /// By the leader's count the node held no lease: it must prepare before it uses this one.
         anew: bool,
     },
-    /// No lease now: the node is behind in applying meta, or it and another node do not reach each other.
+    /// No lease now: the node is behind in applying meta, it and another node do not reach each other, or its epoch is being
+    /// ended.
     Refused,
     /// The epoch is over, or the node is not a member.
     Ended,

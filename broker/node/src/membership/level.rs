@@ -22,6 +22,17 @@ const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct FormatLevel(Arc<AtomicU32>);
 
 impl FormatLevel {
+    /// Retained writes have exactly-once keys.
+    pub(crate) const RETAINED_KEYS: u32 = 1;
+    /// Shards apply `Operation::DropExpired`.
+    pub(crate) const DROP_EXPIRED: u32 = 1;
+    /// Shards apply `Operation::ForgetKeys`.
+    pub(crate) const FORGET_KEYS: u32 = 2;
+    /// Leaders read `ToShard::Publish`.
+    pub(crate) const PUBLISH_FRAME: u32 = 3;
+    /// Shards apply each claim once, and `Operation::Withdraw`.
+    pub(crate) const ORDERED_CLAIMS: u32 = covey_core::shard::ORDERED_CLAIMS;
+
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {
         self.is_at_least(OWN)

@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 use covey_codec::packet::{Publish, PublishProperties};
 use covey_codec::{Decoder, MqttStr, Packet, ProtocolVersion, QoS};
 use covey_core::shard::Publication;
+use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Message;
 
 /// Largest stored message in bytes, larger than any `maxPacketSize`.
@@ -69,6 +70,12 @@ pub(crate) fn size(message: &Message) -> usize {
     let data = properties.correlation_data.as_ref().map_or(0, Bytes::len);
     let sum = texts.chain(user).sum::<usize>() + data;
     MESSAGE_OVERHEAD + message.topic.len() + message.payload.len() + sum
+}
+
+/// Charges the node for a decoded message, once for all clones of it.
+pub(crate) fn charge(message: &mut Message, node: &Budget) {
+    let size = size(message);
+    node.share(&mut message.payload, size);
 }
 
 /// Returns a message as the retained group stores it: the client id of its publisher follows the packet. A version that

@@ -6,6 +6,6 @@ mod route;
 mod will;
 
 pub(crate) use retained::{Job, Reading, RetainedMessages};
-pub(crate) use route::{PendingAck, Router};
+pub(crate) use route::{PendingAck, Router, Unrouted};
 pub(crate) use will::WillPublisher;
 pub use will::{WillAuthor, WillJudge};

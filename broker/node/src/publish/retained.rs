@@ -8,6 +8,7 @@ use std::time::Duration;
 use covey_core::retained::{Entry, MAX_WRITES, Message, Outcome, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name};
+use covey_mqtt::budget::Budget;
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, NodeEpoch, NodeId};
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use super::message::{split_publisher, with_publisher};
 use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
 use crate::state::RetainedReplica;
+use crate::window;
 
 /// Most bytes in one entry, unless a single message is larger: an entry that exceeds the message limit between nodes
 /// would block the group.
@@ -85,6 +87,8 @@ pub(crate) struct RetainedMessages {
     turn: tokio::sync::Mutex<()>,
     /// Queue of [`run`](Self::run). A will waits for its write, and a session has 64 small ones in it at most.
     jobs: mpsc::UnboundedSender<Job>,
+    /// Counts the writes without an outcome.
+    window: Budget,
 }
 
 impl RetainedMessages {
@@ -97,7 +101,12 @@ impl RetainedMessages {
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<Job>) {
         let (jobs, receiver) = mpsc::unbounded_channel();
         let (numbers, turn) = (Mutex::default(), tokio::sync::Mutex::default());
-        (Arc::new(Self { node, raft, replica, format_level, numbers, turn, jobs }), receiver)
+        (Arc::new(Self { node, raft, replica, format_level, numbers, turn, jobs, window: window::window() }), receiver)
+    }
+
+    /// Returns the window of the writes without an outcome. Publishers wait while it is exceeded.
+    pub(crate) fn window(&self) -> &Budget {
+        &self.window
     }
 
     /// Starts an epoch: numbers begin at 1. `None` ends the present one.
@@ -131,7 +140,7 @@ impl RetainedMessages {
                 expiry: message.expiry,
                 empty,
                 once: message.once.clone().filter(|_| self.may_write_keys()),
-                body,
+                body: self.window.attach(body, window::size(message)),
             };
             tell(&self.jobs, (write, answer));
         }
@@ -230,7 +239,7 @@ impl RetainedMessages {
     /// Returns whether all members read exactly-once keys. A stored key proves it before their reports do, which matters after a
     /// restart: pending wills are published at once.
     fn may_write_keys(&self) -> bool {
-        self.format_level.is_at_least(1) || self.replica.state.read().has_keys()
+        self.format_level.is_at_least(FormatLevel::RETAINED_KEYS) || self.replica.state.read().has_keys()
     }
 
     /// Encodes an entry with the present group time and the limit of this node.

@@ -2,15 +2,16 @@
 //! acknowledged when every shard and peer that matched has answered.
 //!
 //! ```text
-//! match (routes, peers' filters, local filters) -> lease valid? -> numbers -> shards, peers, local sessions
+//! match (routes, peers' filters, local filters) -> room, lease? -> numbers -> shards, peers, local sessions
 //!                                                      | no: the match is dropped and the caller keeps the PUBLISH
 //! ```
 
 use std::sync::Arc;
 
 use covey_codec::QoS;
-use covey_core::shard::{Outcome, Publication, Qos0Receivers};
+use covey_core::shard::{Outcome, Publication};
 use covey_core::topic::Name;
+use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Published;
 use covey_types::{NodeEpoch, ShardId};
 use tokio::sync::oneshot;
@@ -18,9 +19,10 @@ use tokio::sync::oneshot;
 use crate::Observer;
 use crate::lease::Lease;
 use crate::session::Registry;
-use crate::shard::{self, ToShard};
+use crate::shard;
 use crate::state::MetaReplica;
 use crate::transient::Peers;
+use crate::window::Dropped;
 
 /// Receipts that a routed message waits for.
 #[derive(Debug, Default)]
@@ -33,9 +35,14 @@ pub(crate) struct PendingAck {
     matched: u32,
 }
 
-/// The epoch did not hold a valid lease after matching.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NoLease;
+/// Reason why a message was sent to no receiver.
+#[derive(Debug)]
+pub(crate) enum Unrouted {
+    /// The epoch did not hold a valid lease after matching.
+    NoLease,
+    /// This window of a shard or a node is full.
+    NoRoom(Budget),
+}
 
 /// Finds the receivers of a message and sends it to them.
 pub(crate) struct Router {
@@ -77,14 +84,20 @@ impl Router {
     /// Routes a message under an epoch.
     ///
     /// # Errors
-    /// Returns [`NoLease`] if the lease is not valid after matching; nothing was sent.
-    pub(crate) fn route(&self, message: &Publication, epoch: NodeEpoch) -> Result<PendingAck, NoLease> {
+    /// Returns why nothing was sent.
+    pub(crate) fn route(&self, message: &Publication, epoch: NodeEpoch) -> Result<PendingAck, Unrouted> {
         let Ok(name) = message.topic.parse::<Name>() else { return Ok(PendingAck::default()) };
         let shards = self.meta.state.read().matches(&name);
         let peers = self.peers.wanting(&name);
+        let is_kept = |qos: QoS| qos.min(message.qos) > QoS::AtMostOnce;
+        let keeping = shards.iter().filter(|(_, qos)| is_kept(**qos)).filter_map(|(id, _)| self.shards.get(id.index()));
+        let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
+        if let Some(full) = keeping.map(|shard| shard.window()).chain(of_peers).find(|window| window.is_exceeded()) {
+            return Err(Unrouted::NoRoom(full.clone()));
+        }
         // Checked after matching: if the lease lapsed before, the matched routes may be outdated.
         if !self.lease.is_valid(epoch) {
-            return Err(NoLease);
+            return Err(Unrouted::NoLease);
         }
         let mut pending = PendingAck::default();
         for (shard, qos) in shards {
@@ -93,11 +106,9 @@ impl Router {
         for (peer, qos) in peers {
             let qos = qos.min(message.qos);
             if qos == QoS::AtMostOnce {
-                if peer.tell(Publication { qos, ..message.clone() }) {
-                    pending.matched += 1;
-                } else {
-                    self.observer.dropped_unreachable();
-                }
+                let sent = peer.send_qos0(Publication { qos, ..message.clone() });
+                pending.matched += u32::from(sent != Err(Dropped::Unreachable));
+                self.count(sent);
             } else {
                 pending.peers.push(peer.send(message.clone()));
             }
@@ -110,13 +121,19 @@ impl Router {
         let Some(shard) = self.shards.get(shard.index()) else { return };
         // QoS 0 needs no commit.
         if qos.min(message.qos) == QoS::AtMostOnce {
-            if !shard.tell(ToShard::qos0(message, Qos0Receivers::All)) {
-                self.observer.dropped_unreachable();
-            }
+            self.count(shard.send_qos0(message));
             pending.matched += 1;
             return;
         }
         pending.shards.push(shard.enqueue(epoch, message.clone()));
+    }
+
+    fn count(&self, sent: Result<(), Dropped>) {
+        match sent {
+            Ok(()) => {}
+            Err(Dropped::Unreachable) => self.observer.dropped_unreachable(),
+            Err(Dropped::WindowFull) => self.observer.dropped_unrouted(),
+        }
     }
 }
 

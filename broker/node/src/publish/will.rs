@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use tracing::info;
 
 use super::message;
 use super::retained::RetainedMessages;
-use super::route::{PendingAck, Router};
+use super::route::{PendingAck, Router, Unrouted};
 use crate::lease::Lease;
 
 /// Pause before a will is published again.
@@ -102,10 +103,19 @@ impl WillPublisher {
             body: will.body.clone(),
         };
         if will.retain {
-            let (index, _) = self.retained.store(epoch, &publication, message.payload.is_empty()).await.ok()?;
+            let (index, outcome) = self.retained.store(epoch, &publication, message.payload.is_empty()).await.ok()?;
+            if matches!(outcome, Outcome::Stale | Outcome::Gap { .. }) {
+                return None;
+            }
             publication.retained_index = Some(index);
         }
-        self.router.route(&publication, epoch).ok()
+        loop {
+            match self.router.route(&publication, epoch) {
+                Ok(pending) => return Some(pending),
+                Err(Unrouted::NoLease) => return None,
+                Err(Unrouted::NoRoom(window)) => window.relieved().await,
+            }
+        }
     }
 }
 

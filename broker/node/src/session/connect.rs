@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use covey_codec::ReasonCode;
 use covey_core::shard::{Claim, Claimed, End, Operation, Outcome, Will};
+use covey_mqtt::budget::Backlog;
 use covey_mqtt::session::{Close, ConnectRequest, Connected, Message, Sessions};
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use tracing::{debug, info};
 
 use super::context::SessionContext;
 use super::inflight::Inflight;
-use super::local::{EVENT_CAPACITY, LocalSession, SessionState, qos0_room};
+use super::local::{EVENT_CAPACITY, LocalSession, SessionState};
 use super::node_session::NodeSession;
 use super::shares::Shares;
 use super::unanswered::Unanswered;
@@ -47,6 +48,13 @@ impl Sessions for NodeSessions {
                 info!(client_id = %request.client_id, user = %request.principal, "refused: the session belongs to another user");
                 return Err(ReasonCode::ClientIdentifierNotValid);
             }
+            Some(Outcome::Known(false)) => {
+                info!(
+                    client_id = %request.client_id, user = %request.principal,
+                    "refused: the user has sessions.maxPerUser sessions, or the volume of the shard's leader is nearly full"
+                );
+                return Err(ReasonCode::QuotaExceeded);
+            }
             Some(_) => {
                 debug!(client_id = %request.client_id, "refused: the claim was overtaken, or the node's epoch has ended");
                 return Err(ReasonCode::ServerUnavailable);
@@ -77,6 +85,14 @@ impl NodeSessions {
         &self.0.unanswered
     }
 
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.0.budget.used()
+    }
+
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.0.is_nearly_full.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn set_nearly_full(&self, is_nearly_full: bool) {
         self.0.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
     }
@@ -99,16 +115,16 @@ impl NodeSessions {
         };
         let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
         let shard = self.0.shard_client_of(&client).clone();
-        let (holder, mut answer) = shard.claim(claim, &self.0.connections, until);
-        let answered = tokio::time::timeout_at(until, &mut answer).await;
+        let mut pending = shard.claim(claim, &self.0.connections, until);
+        let (holder, answered) = (pending.holder, tokio::time::timeout_at(until, &mut pending.answer).await);
         if let Ok(Ok(outcome)) = answered {
             return (holder.connection, Some(outcome));
         }
         // At once, or the client's next attempt would make the will of this one due.
-        let is_withdrawn = shard.withdraw(client.clone(), holder);
+        let is_withdrawn = shard.withdraw(client.clone(), &pending);
         if !is_withdrawn && answered.is_err() {
             self.0.tasks.spawn("late claim", async move {
-                if let Ok(Outcome::Claimed(claimed)) = answer.await {
+                if let Ok(Outcome::Claimed(claimed)) = pending.answer.await {
                     let end = End { client, owner: claimed.owner, expiry: None, drop_will: true };
                     drop(shard.call(Operation::End(end)));
                 }
@@ -141,7 +157,7 @@ impl NodeSessions {
             connection,
             has_will: request.will.is_some(),
             events: Mutex::new(Some(events)),
-            qos0_room: qos0_room(),
+            backlog: Backlog::new(context.budget.clone()),
             state: Mutex::new(state),
             taken: Notify::new(),
             shares: Mutex::new(Shares::new(request.receive_maximum, &claimed.filters, claimed.owner)),
@@ -156,6 +172,7 @@ impl NodeSessions {
         Connected {
             session_present: claimed.present,
             filters: claimed.filters.iter().map(|filter| message::text(filter)).collect(),
+            backlog: local.backlog.clone(),
             session: NodeSession { context: context.clone(), local, queue: Arc::default() },
             events: receiver,
         }

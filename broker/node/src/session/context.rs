@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use covey_contract::config::Config;
 use covey_core::shard::Limits;
+use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Message;
 use covey_types::{NodeEpoch, NodeId};
 
@@ -37,6 +38,8 @@ pub(crate) struct SessionContext {
     pub(crate) incoming: Arc<Incoming>,
     /// Counts dropped messages, and measures acknowledgements.
     pub(crate) observer: Arc<dyn Observer>,
+    /// Counts the bytes that connections hold.
+    pub(crate) budget: Budget,
     /// Publishes that wait for their acknowledgement.
     pub(crate) unanswered: Unanswered,
     /// Set while less than the reserve of the volume is free. Messages that have to be stored are refused then.

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use covey_codec::{MqttStr, QoS};
 use covey_core::topic::Name;
+use covey_mqtt::budget::Backlog;
 use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::{ConnectionId, NodeEpoch, OwnerEpoch};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::inflight::{Full, Inflight};
 use super::shares::Shares;
@@ -17,8 +18,6 @@ use crate::transient::TransientSession;
 /// Most QoS 0 messages that wait for a connection, as many as a transient queue holds. Further ones are dropped and
 /// counted.
 const MAX_QOS0_QUEUED: usize = 1000;
-/// Most bytes of QoS 0 messages that wait for a connection; one message of any size may wait alone.
-const MAX_QOS0_BYTES: u32 = 1 << 20;
 /// Slots of a connection's event channel that QoS 0 does not use: for a window of deliveries with their PUBRELs, and
 /// for `Close`.
 const RESERVED_SLOTS: usize = 300;
@@ -42,8 +41,8 @@ pub(super) struct LocalSession {
     pub(super) has_will: bool,
     /// Events for the connection; `None` once `Close` was sent, after which the channel ends.
     pub(super) events: Mutex<Option<mpsc::Sender<Event>>>,
-    /// Has a permit for each byte of QoS 0 messages that may still wait for the connection.
-    pub(super) qos0_room: Arc<Semaphore>,
+    /// Counts the messages that wait for the connection.
+    pub(super) backlog: Backlog,
     /// Deliveries to the client, and all else of a transient session.
     pub(super) state: Mutex<SessionState>,
     /// Notified when the client of a transient session has taken a message or removed a subscription, and at the end of the
@@ -71,11 +70,6 @@ pub(super) enum SessionState {
     Transient(TransientSession),
 }
 
-/// Returns the room for QoS 0 messages that wait for a connection.
-pub(super) fn qos0_room() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(MAX_QOS0_BYTES as usize))
-}
-
 impl LocalSession {
     /// Returns whether the session is durable.
     pub(super) fn is_durable(&self) -> bool {
@@ -87,6 +81,28 @@ impl LocalSession {
         if let SessionState::Transient(session) = &mut *self.state.lock() {
             session.note_live_copy(name, index);
         }
+    }
+
+    /// Charges messages of a shard to the node and sends them. A connection for which there is no memory is closed.
+    pub(super) fn charge_and_send(&self, mut events: Vec<Event>) {
+        for event in &mut events {
+            if let Event::Deliver(delivery) = event {
+                message::charge(&mut delivery.message, self.backlog.node());
+                if !self.admit(delivery) {
+                    return;
+                }
+            }
+        }
+        self.send(events);
+    }
+
+    /// Takes room in the backlog for a message that must not be dropped. Returns `false` if the connection is closed for it.
+    fn admit(&self, delivery: &mut Delivery) -> bool {
+        delivery.room = self.backlog.admit(message::size(&delivery.message));
+        if delivery.room.is_none() {
+            self.close(Close::MemoryLimit);
+        }
+        delivery.room.is_some()
     }
 
     /// Sends events that must not be dropped. A connection without room for them is closed. Its session stays
@@ -102,10 +118,8 @@ impl LocalSession {
 
     /// Sends a QoS 0 message if there is room; returns whether there was.
     pub(super) fn send_qos0(&self, mut delivery: Delivery) -> bool {
-        let size = u32::try_from(message::size(&delivery.message)).unwrap_or(u32::MAX).min(MAX_QOS0_BYTES);
-        let Ok(room) = self.qos0_room.clone().try_acquire_many_owned(size) else { return false };
-        delivery.room = Some(room);
-        self.offer(Event::Deliver(Box::new(delivery)), RESERVED_SLOTS)
+        delivery.room = self.backlog.admit_qos0(message::size(&delivery.message));
+        delivery.room.is_some() && self.offer(Event::Deliver(Box::new(delivery)), RESERVED_SLOTS)
     }
 
     /// Asks the connection for its subscriptions. Like QoS 0 messages, the question takes no reserved slot.
@@ -123,7 +137,10 @@ impl LocalSession {
     }
 
     /// Queues a delivery for the transient session, which is that of the locked state.
-    pub(super) fn push(&self, session: &mut TransientSession, delivery: Delivery) {
+    pub(super) fn push(&self, session: &mut TransientSession, mut delivery: Delivery) {
+        if !self.admit(&mut delivery) {
+            return;
+        }
         match session.push(delivery) {
             Ok(events) => self.send(events),
             Err(Full) => self.close(Close::QueueFull),
@@ -135,6 +152,14 @@ impl LocalSession {
     fn offer(&self, event: Event, left: usize) -> bool {
         let events = self.events.lock();
         events.as_ref().is_some_and(|events| events.capacity() > left.max(1) && events.try_send(event).is_ok())
+    }
+
+    /// Waits until the connection has ended. Returns at once if it was asked to close.
+    pub(super) async fn closed(&self) {
+        let events = self.events.lock().clone();
+        if let Some(events) = events {
+            events.closed().await;
+        }
     }
 
     /// Asks the connection to close; only the first call has an effect.

@@ -18,7 +18,7 @@ use super::local::{LocalSession, SessionState};
 use super::publish_queue::{Overfull, PublishQueue, QueuedPublish, Routed};
 use crate::clock::whole_seconds;
 use crate::publish::{PendingAck, message};
-use crate::shard::{Acknowledgement, ShardClient, ToShard};
+use crate::shard::{Acknowledgement, ShardClient};
 
 /// A session and the connection that holds it.
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ impl NodeSession {
             return Begun::Routed(pending);
         }
         let (routed, receiver) = oneshot::channel();
-        match queue.push(QueuedPublish { message, packet, routed, subscribed: None }) {
+        match queue.push(QueuedPublish { message, packet, routed, subscribed: None }, &self.context.budget) {
             Ok(true) => {
                 let session = self.clone();
                 self.spawn("queued publishes", async move { session.route_queued().await });
@@ -217,28 +217,34 @@ impl Session for NodeSession {
         }
     }
 
-    fn acknowledge(&self, packet_id: PacketId) {
+    fn acknowledge_all(&self, packet_ids: &[PacketId]) {
         let local = &self.local;
-        let shared = local.shares.lock().acknowledge(packet_id);
-        if let Some(message) = shared {
-            return self.context.acknowledge_shared(local, &message);
+        let shared: Vec<_> = {
+            let mut shares = local.shares.lock();
+            packet_ids.iter().filter_map(|packet| shares.acknowledge(*packet)).collect()
+        };
+        for message in &shared {
+            self.context.acknowledge_shared(local, message);
         }
+        // Shares have packet ids of their own, which are unknown here.
         let mut state = local.state.lock();
         match &mut *state {
             SessionState::Durable(inflight) => {
-                if let Some(sequence) = inflight.acknowledge(packet_id) {
-                    drop(state);
-                    let (client, owner) = (local.client.clone(), local.owner);
-                    let acknowledgement = Acknowledgement { client, owner, sequences: vec![sequence] };
-                    self.shard().tell(ToShard::from(acknowledgement));
+                let sequences: Vec<_> = packet_ids.iter().filter_map(|packet| inflight.acknowledge(*packet)).collect();
+                drop(state);
+                if !sequences.is_empty() {
+                    self.shard().acknowledge(Acknowledgement {
+                        client: local.client.clone(),
+                        owner: local.owner,
+                        sequences,
+                    });
                 }
             }
             SessionState::Transient(transient) => {
-                if let Some(events) = transient.acknowledge(packet_id) {
-                    drop(state);
-                    local.send(events);
-                    local.taken.notify_waiters();
-                }
+                // Under the lock, or a message that is queued now could overtake these.
+                local.send(transient.acknowledge(packet_ids));
+                drop(state);
+                local.taken.notify_waiters();
             }
         }
     }

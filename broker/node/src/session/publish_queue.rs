@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use covey_codec::{PacketId, QoS};
+use covey_mqtt::budget::{ALLOWANCE, Budget};
 use covey_mqtt::session::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -96,15 +97,18 @@ impl PublishQueue {
         (self.subscribed.replace(subscribing).map(|former| former.answered), answered.drop_guard())
     }
 
-    /// Queues a publish. Returns whether a task that routes the queue must be started.
+    /// Queues a publish, and charges the node for one of QoS 0. Returns whether a task that routes the queue must be started.
     ///
     /// # Errors
     /// Returns [`Overfull`] if a QoS 0 message does not fit.
-    pub(super) fn push(&mut self, mut publish: QueuedPublish) -> Result<bool, Overfull> {
+    pub(super) fn push(&mut self, mut publish: QueuedPublish, node: &Budget) -> Result<bool, Overfull> {
         let bytes = qos_0_bytes(&publish.message);
-        let is_qos_0 = publish.message.qos == QoS::AtMostOnce;
-        if is_qos_0 && self.qos_0_bytes + bytes > MAX_QOS_0_BYTES && !self.waiting.is_empty() {
-            return Err(Overfull);
+        if publish.message.qos == QoS::AtMostOnce {
+            let most = if node.is_exceeded() { ALLOWANCE } else { MAX_QOS_0_BYTES };
+            if self.qos_0_bytes + bytes > most && !self.waiting.is_empty() {
+                return Err(Overfull);
+            }
+            publish.message.payload = node.attach(std::mem::take(&mut publish.message.payload), bytes);
         }
         self.qos_0_bytes += bytes;
         publish.subscribed.clone_from(&self.subscribed);
@@ -117,6 +121,11 @@ impl PublishQueue {
         let next = self.waiting.pop_front();
         self.qos_0_bytes -= next.as_ref().map_or(0, |next| qos_0_bytes(&next.message));
         next
+    }
+
+    /// Returns the number of waiting publishes of QoS 0.
+    pub(super) fn count_qos_0(&self) -> usize {
+        self.waiting.iter().filter(|publish| publish.message.qos == QoS::AtMostOnce).count()
     }
 
     /// Returns whether the task that routes the queue must end, because nothing waits. The next publish is then routed at
@@ -162,7 +171,7 @@ mod tests {
                 properties: PublishProperties::default(),
             };
             let (routed, _) = oneshot::channel();
-            queue.push(QueuedPublish { message, packet: None, routed, subscribed: None }).unwrap();
+            queue.push(QueuedPublish { message, packet: None, routed, subscribed: None }, &Budget::new(0)).unwrap();
         }
         while let Some(publish) = queue.pop() {
             publish.subscribed.unwrap().wait().await;

@@ -6,6 +6,8 @@ use std::future::ready;
 use covey_codec::PacketId;
 use covey_core::retained;
 use covey_core::shard::{Once, Operation, Outcome, Publication};
+use covey_mqtt::budget::Budget;
+use covey_mqtt::session::Close;
 use covey_types::OwnerEpoch;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
@@ -15,6 +17,7 @@ use super::local::SessionState;
 use super::node_session::NodeSession;
 use super::publish_queue::{QueuedPublish, Routed};
 use crate::channel::reply;
+use crate::publish::Unrouted;
 
 /// Most publishes of a session whose commits overlap.
 const MAX_TOGETHER: usize = 64;
@@ -41,12 +44,15 @@ enum Qos2Publish {
 }
 
 impl NodeSession {
-    /// Routes the waiting publishes until there are none, or the epoch ends.
+    /// Routes the waiting publishes until there are none, the epoch ends, or the connection ends while there is no room.
     pub(super) async fn route_queued(self) {
-        self.route_while_leased().await;
+        if self.route_while_leased().await.is_none() {
+            // Nothing else tells of their loss: the client sends the others again.
+            (0..self.queue.lock().count_qos_0()).for_each(|_| self.context.observer.dropped_unrouted());
+        }
     }
 
-    /// Returns `None` if the epoch ended.
+    /// Returns `None` if publishes are left.
     async fn route_while_leased(&self) -> Option<()> {
         let mut commits = Commits::new();
         let mut has_qos2 = false;
@@ -62,6 +68,11 @@ impl NodeSession {
                 has_qos2 |= publish.packet.is_some();
                 if let Some(subscribed) = &publish.subscribed {
                     subscribed.wait().await;
+                }
+                if publish.message.retain && self.context.retained.window().is_exceeded() {
+                    // The publishes before it need no room there.
+                    self.route_all(&mut commits).await?;
+                    self.until_room(self.context.retained.window()).await?;
                 }
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
                 commits.push_back(self.commit(publish));
@@ -88,14 +99,26 @@ impl NodeSession {
         let routed = match committed.publish {
             Ok(publication) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
-                if let Ok(pending) = self.context.router.route(&publication, self.local.epoch) {
-                    break Routed::Pending(pending);
+                match self.context.router.route(&publication, self.local.epoch) {
+                    Ok(pending) => break Routed::Pending(pending),
+                    Err(Unrouted::NoLease) => {}
+                    Err(Unrouted::NoRoom(window)) => self.until_room(&window).await?,
                 }
             },
             Err(routed) => routed,
         };
         reply(committed.routed, routed);
         Some(())
+    }
+
+    /// Waits until a window has room. Returns `None` if the connection ends first: what waits was not acknowledged, and a client
+    /// that connects again and again must not leave more behind each time.
+    async fn until_room(&self, window: &Budget) -> Option<()> {
+        tokio::select! {
+            biased;
+            () = window.relieved() => Some(()),
+            () = self.local.closed() => None,
+        }
     }
 
     /// Requests the commits of a publish, in the order of the calls. The future waits for them.
@@ -105,6 +128,7 @@ impl NodeSession {
         let (session, is_empty) = (self.clone(), message.payload.is_empty());
         let store =
             move |publication: &Publication| session.context.retained.store(session.local.epoch, publication, is_empty);
+        let local = self.local.clone();
         let reserved = packet.map(|packet| self.begin_qos2(packet));
         // With a packet id it is stored only after that turned out to be new.
         let mut stored = (message.retain && packet.is_none()).then(|| store(&publication));
@@ -119,6 +143,11 @@ impl NodeSession {
                 let stored = stored.take().unwrap_or_else(|| store(&publication));
                 match stored.await.ok()? {
                     (_, retained::Outcome::Full) => return Some(Committed { publish: Err(Routed::Refused), routed }),
+                    // Nothing was stored, and the node takes a new epoch or its numbers are broken.
+                    (_, retained::Outcome::Stale | retained::Outcome::Gap { .. }) => {
+                        local.close(Close::Failed);
+                        return None;
+                    }
                     (index, _) => publication.retained_index = Some(index),
                 }
             }

@@ -7,6 +7,7 @@ use covey_codec::QoS;
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Match;
 use covey_core::topic::Name;
+use covey_mqtt::budget::Budget;
 use covey_mqtt::session::{Close, Delivery, Message};
 use covey_types::{ConnectionId, InboxSeq, OwnerEpoch};
 use parking_lot::Mutex;
@@ -28,6 +29,8 @@ pub(crate) struct Registry {
     sessions: Mutex<Sessions>,
     /// Exactly-once state of messages for transient sessions.
     seen: Mutex<Seen>,
+    /// Counts the bytes that connections hold.
+    budget: Budget,
 }
 
 /// The same sessions by two keys.
@@ -46,8 +49,8 @@ impl std::fmt::Debug for Registry {
 }
 
 impl Registry {
-    pub(crate) fn new(filters: Arc<Filters>, observer: Arc<dyn Observer>) -> Arc<Self> {
-        Arc::new(Self { filters, observer, sessions: Mutex::default(), seen: Mutex::default() })
+    pub(crate) fn new(filters: Arc<Filters>, observer: Arc<dyn Observer>, budget: Budget) -> Arc<Self> {
+        Arc::new(Self { filters, observer, sessions: Mutex::default(), seen: Mutex::default(), budget })
     }
 
     /// Registers a session. If two connections have the same client id, the one with the older owner epoch is closed.
@@ -149,7 +152,10 @@ impl Registry {
             return 0;
         }
         // Decoded once: the sessions share the payload, however long it waits for slow ones.
-        let decoded = message::decode(&message.body, message.qos, message.retain, message.expiry);
+        let mut decoded = message::decode(&message.body, message.qos, message.retain, message.expiry);
+        if let Some(decoded) = &mut decoded {
+            message::charge(decoded, &self.budget);
+        }
         let mut matched = 0;
         for (connection, found) in matches {
             let session = self.sessions.lock().connections.get(&connection).cloned();
@@ -187,12 +193,13 @@ impl DeliverySink for Registry {
                 let SessionState::Durable(inflight) = &mut *state else { return None };
                 let (events, sequences) = inflight.take(items);
                 drop(state);
-                session.send(events);
+                session.charge_and_send(events);
                 (!sequences.is_empty()).then_some(Acknowledgement { client, owner, sequences })
             }
             FromShard::Qos0 { client, owner, retain, identifiers, expiry, body } => {
                 let session = self.find(&client, owner)?;
-                let message = message::decode(&body, QoS::AtMostOnce, retain, expiry)?;
+                let mut message = message::decode(&body, QoS::AtMostOnce, retain, expiry)?;
+                message::charge(&mut message, &self.budget);
                 self.send_qos0(&session, Delivery::new(message, identifiers));
                 None
             }
@@ -217,7 +224,7 @@ impl DeliverySink for Registry {
             session.close(Close::QueueFull);
             return Vec::new();
         };
-        session.send(events);
+        session.charge_and_send(events);
         unreadable
     }
 }

@@ -14,9 +14,17 @@ const KEY_BYTES: usize = 256;
 /// Bytes that a number is charged.
 const NUMBER_BYTES: usize = 16;
 
-/// Numbers that were seen, by exactly-once key, in two generations.
+/// Numbers that were seen, by exactly-once key. Wills are bounded apart: an outage causes many of them just when publishers
+/// repeat their messages.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
+    publishes: Generations,
+    wills: Generations,
+}
+
+/// The keys of one kind, in two generations.
+#[derive(Debug, Default)]
+struct Generations {
     /// Keys that were used in this generation.
     recent: HashMap<Box<str>, Window>,
     /// Keys that were used in the one before, and not since.
@@ -28,6 +36,12 @@ pub(super) struct Seen {
 impl Seen {
     /// Records the number and returns whether it was recorded before, or is below the key's floor.
     pub(super) fn is_repeated(&mut self, once: &Once) -> bool {
+        if once.is_will() { &mut self.wills } else { &mut self.publishes }.is_repeated(once)
+    }
+}
+
+impl Generations {
+    fn is_repeated(&mut self, once: &Once) -> bool {
         let window = match self.recent.entry(once.key.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
@@ -59,7 +73,7 @@ mod tests {
     fn the_publishers_that_were_heard_last_are_remembered_and_the_oldest_forgotten() {
         let mut seen = Seen::default();
         assert!((0..100_000).all(|publisher| !is_repeated(&mut seen, publisher, 1)));
-        assert!(seen.recent.len() + seen.older.len() < 2 * GENERATION_BYTES / KEY_BYTES);
+        assert!(seen.publishes.recent.len() + seen.publishes.older.len() < 2 * GENERATION_BYTES / KEY_BYTES);
         assert!((86_000..100_000).all(|publisher| is_repeated(&mut seen, publisher, 1)));
         assert!(!is_repeated(&mut seen, 0, 1));
     }
@@ -76,16 +90,26 @@ mod tests {
     }
 
     #[test]
+    fn wills_do_not_displace_a_publisher() {
+        let mut seen = Seen::default();
+        is_repeated(&mut seen, 0, 1);
+        for will in 0..100_000 {
+            assert!(!seen.is_repeated(&Once { key: format!("w:0:{will}").into(), number: 1, floor: 0 }));
+        }
+        assert!(is_repeated(&mut seen, 0, 1));
+    }
+
+    #[test]
     fn numbers_count_towards_the_bound_until_they_are_finished() {
         let mut seen = Seen::default();
         let most = u64::try_from(GENERATION_BYTES / NUMBER_BYTES).unwrap();
         for number in 1..most {
             seen.is_repeated(&Once { key: "q:busy:1".into(), number, floor: number });
         }
-        assert!(seen.older.is_empty());
+        assert!(seen.publishes.older.is_empty());
         for number in most..2 * most {
             seen.is_repeated(&Once { key: "q:idle:1".into(), number, floor: 1 });
         }
-        assert!(!seen.older.is_empty());
+        assert!(!seen.publishes.older.is_empty());
     }
 }

@@ -124,8 +124,9 @@ impl NodeSession {
                 match session.admit_retained(request, found) {
                     Admission::Send => {
                         let message = self.context.retained.refresh(found);
-                        if let Some(delivery) = message.and_then(|message| retained_delivery(&message, &request.wanted))
-                        {
+                        let delivery = message.and_then(|message| retained_delivery(&message, &request.wanted));
+                        if let Some(mut delivery) = delivery {
+                            message::charge(&mut delivery.message, &self.context.budget);
                             self.local.push(session, delivery);
                         }
                         return true;

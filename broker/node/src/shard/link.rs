@@ -1,5 +1,8 @@
 //! A link between a node and the leader of a shard: its two ends, and what the leader receives over it.
 
+use std::sync::Arc;
+
+use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 
 use super::wire::{FromShard, ToShard};
@@ -20,12 +23,30 @@ pub(crate) enum Inbound {
 }
 
 /// An open link at the node that opened it. Dropping it closes it.
-#[derive(Debug)]
 pub(crate) struct Link {
     /// To the leader.
-    pub(crate) to: mpsc::UnboundedSender<ToShard>,
+    pub(crate) to: LinkSender,
     /// From the leader; ends when the leader or the connection is gone.
-    pub(crate) from: mpsc::UnboundedReceiver<FromShard>,
+    pub(crate) from: BoxStream<'static, FromShard>,
+}
+
+/// Sends frames to a leader; cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) enum LinkSender {
+    /// The leader is on this node.
+    Local(Arc<LeaderEnd>),
+    /// The frames go into a stream to another node.
+    Remote(mpsc::UnboundedSender<ToShard>),
+}
+
+impl LinkSender {
+    /// Returns `false` if the link is closed.
+    pub(crate) fn send(&self, frame: ToShard) -> bool {
+        match self {
+            Self::Local(end) => end.send(frame),
+            Self::Remote(stream) => stream.send(frame).is_ok(),
+        }
+    }
 }
 
 /// A link at the node of the leader. The leader is told that the link is closed when this is dropped.

@@ -15,8 +15,8 @@ mod members;
 mod wire;
 
 pub(super) use client::{DeliverySink, ShardClient, ShardDialer};
-pub(super) use leader::{Leader, LeaderContext};
-pub(super) use link::{Inbound, LeaderEnd, Link, LinkId};
+pub(super) use leader::{Leader, LeaderContext, StoredBodies};
+pub(super) use link::{Inbound, LeaderEnd, Link, LinkId, LinkSender};
 #[cfg(test)]
 pub(super) use wire::HeldMember;
 pub(super) use wire::{Acknowledgement, FromShard, HeldSession, Item, SharedDelivery, ToShard};

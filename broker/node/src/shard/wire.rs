@@ -50,15 +50,15 @@ pub(crate) enum ToShard {
 }
 
 impl ToShard {
-    /// Returns the frame of a message that is not logged.
-    pub(crate) fn qos0(message: &Publication, receivers: Qos0Receivers) -> Self {
+    /// Returns the frame of a message that is not logged. `body` is that of the message.
+    pub(crate) fn qos0(message: &Publication, body: Bytes, receivers: Qos0Receivers) -> Self {
         Self::Qos0 {
             topic: message.topic.clone(),
             publisher: message.publisher.clone(),
             retain: message.retain,
             receivers,
             expiry: message.expiry,
-            body: message.body.clone(),
+            body,
         }
     }
 }

@@ -100,6 +100,8 @@ impl Incoming {
         self.filters.follow(received, out.clone());
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
         while let Some(frame) = frames.next().await {
+            // Megabytes may have arrived, and connections must have their turn to send them on.
+            tokio::task::coop::consume_budget().await;
             match frame::decode(&frame?)? {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {

@@ -9,6 +9,7 @@ use covey_codec::QoS;
 use covey_contract::proto::Frame;
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Tree};
+use covey_mqtt::budget::{Budget, Charge};
 use covey_types::{NodeEpoch, NodeId};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream::BoxStream};
@@ -20,6 +21,7 @@ use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::channel::{reply, tell};
 use crate::clock;
 use crate::frame;
+use crate::window::{self, Dropped};
 
 /// Timeout of a connection attempt.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,6 +46,10 @@ pub(crate) struct Outgoing {
     state: Mutex<State>,
     /// Filters of the other node's transient sessions.
     filters: RwLock<View>,
+    /// Counts the messages without a receipt.
+    window: Budget,
+    /// Counts the QoS 0 messages that the stream has not taken.
+    qos0_window: Budget,
 }
 
 /// Epochs of the two ends of a stream; `None` before the first stream, and for a node that has none.
@@ -63,7 +69,7 @@ struct State {
     /// Number of the last message.
     number: u64,
     /// Messages without a receipt, by number, each with the receiver of its match count.
-    kept: BTreeMap<u64, (Publication, oneshot::Sender<u32>)>,
+    kept: BTreeMap<u64, (Publication, oneshot::Sender<u32>, Charge)>,
     /// Current stream; `None` until the other node has sent its state.
     link: Option<mpsc::UnboundedSender<Frame>>,
     /// Id of the last `Sync`.
@@ -97,7 +103,13 @@ impl std::fmt::Debug for Outgoing {
 
 impl Outgoing {
     pub(super) fn new(own: NodeId, node: NodeId) -> Arc<Self> {
-        Arc::new(Self { own, node, state: Mutex::default(), filters: RwLock::default() })
+        let (window, qos0_window) = (window::window(), window::window());
+        Arc::new(Self { own, node, state: Mutex::default(), filters: RwLock::default(), window, qos0_window })
+    }
+
+    /// Returns the window of the messages without a receipt. Publishers wait while it is exceeded.
+    pub(crate) fn window(&self) -> &Budget {
+        &self.window
     }
 
     /// Returns the highest QoS at which a transient session there subscribes to the topic; `None` if none matches.
@@ -121,15 +133,19 @@ impl Outgoing {
             // If the stream has just broken, the message is sent on the next one.
             tell(link, frame);
         }
-        state.kept.insert(number, (message, answer));
+        let charge = self.window.charge(window::size(&message));
+        state.kept.insert(number, (message, answer, charge));
         receiver
     }
 
-    /// Sends a QoS 0 message. Returns `false` if there is no stream and the message was dropped.
-    pub(crate) fn tell(&self, message: Publication) -> bool {
+    /// Sends a QoS 0 message.
+    ///
+    /// # Errors
+    /// Returns why it was dropped.
+    pub(crate) fn send_qos0(&self, message: Publication) -> Result<(), Dropped> {
+        let data = window::admit_qos0(&self.qos0_window, frame::encode(&ToTransient::Qos0(message)).data, 1)?;
         let state = self.state.lock();
-        let frame = || frame::encode(&ToTransient::Qos0(message));
-        state.link.as_ref().is_some_and(|link| link.send(frame()).is_ok())
+        state.link.as_ref().and_then(|link| link.send(Frame { data }).ok()).ok_or(Dropped::Unreachable)
     }
 
     /// Waits until the other node's filters are known here, as of a point after this call began.
@@ -241,7 +257,7 @@ impl Outgoing {
         }
         self.on_receipt(received, 1);
         let mut state = self.state.lock();
-        for (number, (message, _)) in &state.kept {
+        for (number, (message, ..)) in &state.kept {
             let numbered = Numbered { number: *number, message: message.clone() };
             tell(to, frame::encode(&ToTransient::Message(Box::new(numbered))));
         }
@@ -252,7 +268,7 @@ impl Outgoing {
         let mut state = self.state.lock();
         state.number = 0;
         state.epochs = epochs;
-        for (_, answer) in std::mem::take(&mut state.kept).into_values() {
+        for (_, answer, _) in std::mem::take(&mut state.kept).into_values() {
             // The sessions are gone, so no receiver is left.
             reply(answer, 0);
         }
@@ -262,7 +278,7 @@ impl Outgoing {
     fn on_receipt(&self, number: u64, matched: u32) {
         let mut state = self.state.lock();
         let later = state.kept.split_off(&(number + 1));
-        for (_, answer) in std::mem::replace(&mut state.kept, later).into_values() {
+        for (_, answer, _) in std::mem::replace(&mut state.kept, later).into_values() {
             reply(answer, matched);
         }
     }

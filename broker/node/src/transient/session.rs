@@ -253,9 +253,12 @@ impl TransientSession {
         Ok(self.queue.pump())
     }
 
-    /// Ends a delivery and returns what may be sent now; `None` for an unknown packet id.
-    pub(crate) fn acknowledge(&mut self, packet: PacketId) -> Option<Vec<Event>> {
-        self.queue.acknowledge(packet).then(|| self.queue.pump())
+    /// Ends deliveries and returns what may be sent now. Unknown packet ids are ignored.
+    pub(crate) fn acknowledge(&mut self, packets: &[PacketId]) -> Vec<Event> {
+        for packet in packets {
+            self.queue.acknowledge(*packet);
+        }
+        self.queue.pump()
     }
 
     /// Returns whether a delivery with this packet id is unacknowledged.
@@ -381,7 +384,7 @@ mod tests {
             session.push(Delivery::new(message.clone(), vec![])).unwrap();
         }
         assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Wait, "the window is 10");
-        assert!(session.acknowledge(PacketId::new(2).unwrap()).is_some());
+        assert!(session.acknowledge(&[PacketId::new(2).unwrap()]).is_empty());
         assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Send);
     }
 

@@ -76,7 +76,7 @@ async fn serve(
     mut packets: UnboundedReceiver<ToNode>,
     out: UnboundedSender<FromNode>,
 ) {
-    let Ok(Connected { session_present, filters, session, mut events }) = sessions.connect(request).await else {
+    let Ok(Connected { session_present, filters, session, mut events, .. }) = sessions.connect(request).await else {
         return;
     };
     let answer = |packet| {

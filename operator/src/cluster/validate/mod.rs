@@ -355,6 +355,8 @@ fn mqtt(spec: &MqttClusterSpec, problems: &mut Problems) -> config::Mqtt {
         receive_maximum: spec.mqtt.receive_maximum,
         topic_alias_maximum: spec.mqtt.topic_alias_maximum,
         max_retained_bytes: problems.bytes("mqtt.maxRetainedBytes", &spec.mqtt.max_retained_bytes),
+        // Connections may hold twice as much, and retained messages half of the memory.
+        max_buffered_bytes: spec.resources.limits.memory.bytes().unwrap_or_default() / 8,
         max_keep_alive: spec.mqtt.max_keep_alive.as_ref().map_or(0, |time| max_keep_alive(time, problems)),
         grants_in_part: spec.acl.on_partial_deny == OnPartialDeny::Filter,
         rates: rates::validate("mqtt", &spec.mqtt.rates, problems),
@@ -385,9 +387,11 @@ fn sessions(spec: &MqttClusterSpec, problems: &mut Problems) -> config::Sessions
             covey_crds::QueueFullPolicy::RejectNewest => config::QueueFullPolicy::RejectNewest,
         },
         max_subscriptions: spec.sessions.max_subscriptions,
+        max_per_user: spec.sessions.max_per_user,
     };
     problems.range("sessions.maxQueuedMessages", sessions.max_queued_messages, 10_000_000);
     problems.range("sessions.maxSubscriptions", sessions.max_subscriptions, 100_000);
+    problems.range("sessions.maxPerUser", sessions.max_per_user, 10_000_000);
     problems.expect(sessions.max_queued_bytes >= 1024, "sessions.maxQueuedBytes must be at least 1Ki");
     problems.expect(
         sessions.expiry_when_unset <= sessions.expiry_max,

@@ -3,6 +3,7 @@
 mod access;
 mod alerts;
 mod bench;
+mod budget;
 mod certificates;
 mod crash;
 mod disk;

@@ -77,10 +77,10 @@ async fn time_that_a_message_waits_for_its_client_counts_towards_its_expiry_3_3_
     request.properties.receive_maximum = Some(1);
     let mut client = bench.connect_with(request).await;
     for (packet, expiry, dup) in [(1, 3, false), (2, 3, false), (3, 10, false), (4, 3, true)] {
-        let mut told = delivery(QoS::AtLeastOnce, Some(packet), 0);
-        told.message.properties.message_expiry_interval = Some(expiry);
-        told.dup = dup;
-        bench.fake.tell(Event::Deliver(told)).await;
+        let mut message = delivery(QoS::AtLeastOnce, None, 0).message;
+        message.properties.message_expiry_interval = Some(expiry);
+        let told = Delivery { packet_id: Some(id(packet)), dup, ..Delivery::new(message, Vec::new()) };
+        bench.fake.tell(Event::Deliver(Box::new(told))).await;
     }
     assert_eq!(expiring(&mut client).await, (Some(id(1)), Some(3)));
     sleep(4 * SECOND).await;
@@ -88,7 +88,7 @@ async fn time_that_a_message_waits_for_its_client_counts_towards_its_expiry_3_3_
     assert_eq!(expiring(&mut client).await, (Some(id(3)), Some(6)));
     client.send(Packet::PubAck(Ack::success(id(3)))).await;
     assert_eq!(expiring(&mut client).await, (Some(id(4)), Some(0)), "it may have been sent before");
-    assert_eq!(bench.fake.calls(), [1, 2, 3].map(|packet| Call::Acknowledge(id(packet))));
+    assert_eq!(bench.fake.calls(), [2, 1, 3].map(|packet| Call::Acknowledge(id(packet))));
     assert_eq!(bench.counts.all(), [Count::Opened, Count::Expired(QoS::AtLeastOnce)]);
 }
 
@@ -129,6 +129,7 @@ async fn puback_and_pubcomp_tell_the_session_and_pubrec_is_committed_before_pubr
         client.recv().await;
         client.recv().await;
         client.send(Packet::PubAck(Ack::success(id(1)))).await;
+        client.ping().await;
         bench.fake.set(|state| state.hold = true);
         client.send(Packet::PubRec(Ack::success(id(2)))).await;
         client.expect_silence(SECOND).await;

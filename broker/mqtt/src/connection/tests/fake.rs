@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use crate::budget::{Backlog, Budget};
 use crate::connection::{AuthRequest, AuthStep, Closed, Denial, Denied, Guard, Observer, Principal, Rejected};
 use crate::session::{ConnectRequest, Connected, Ended, Event, Message, Published, Session, Sessions, Subscription};
 
@@ -60,6 +61,8 @@ pub(super) struct Fake {
     serving: AtomicBool,
     /// If set, `has_room` returns `false`.
     full: AtomicBool,
+    /// Of all sessions, on a node with a budget of 1 MiB.
+    pub(super) backlog: Backlog,
 }
 
 impl Default for Fake {
@@ -76,7 +79,8 @@ impl Default for Fake {
             known: true,
             events: Vec::new(),
         };
-        Self { state: Mutex::new(state), serving: AtomicBool::new(true), full: AtomicBool::new(false) }
+        let backlog = Backlog::new(Budget::new(1 << 20));
+        Self { state: Mutex::new(state), serving: AtomicBool::new(true), full: AtomicBool::new(false), backlog }
     }
 }
 
@@ -166,7 +170,8 @@ impl Sessions for Node {
         let (events, receiver) = mpsc::channel(16);
         state.events.push(events);
         let session = FakeSession(Arc::clone(&self.0));
-        Ok(Connected { session_present: state.present, filters: state.filters.clone(), session, events: receiver })
+        let (session_present, filters) = (state.present, state.filters.clone());
+        Ok(Connected { session_present, filters, session, events: receiver, backlog: self.0.backlog.clone() })
     }
 }
 
@@ -204,8 +209,8 @@ impl Session for FakeSession {
         self.0.answer(Call::Unsubscribe(filters), reasons)
     }
 
-    fn acknowledge(&self, packet_id: PacketId) {
-        self.0.state.lock().calls.push(Call::Acknowledge(packet_id));
+    fn acknowledge_all(&self, packet_ids: &[PacketId]) {
+        self.0.state.lock().calls.extend(packet_ids.iter().copied().map(Call::Acknowledge));
     }
 
     fn withhold(&self, packet_id: PacketId) {

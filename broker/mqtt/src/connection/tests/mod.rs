@@ -11,6 +11,7 @@ mod handshake;
 mod hints;
 mod listener;
 mod listener_limits;
+mod memory;
 mod on_denial;
 mod pace;
 mod packet_ids;

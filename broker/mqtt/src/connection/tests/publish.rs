@@ -85,7 +85,7 @@ async fn a_publish_that_can_only_be_refused_closes_3_1_1_unacknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_publish_without_room_is_refused_unless_it_may_have_been_taken_before() {
+async fn a_publish_without_room_is_not_taken_and_not_overtaken() {
     let bench = Bench::new();
     bench.fake.set_full(true);
     let mut client = bench.connect(V5).await;
@@ -93,14 +93,17 @@ async fn a_publish_without_room_is_refused_unless_it_may_have_been_taken_before(
     client.expect_ack(Packet::PubAck, 1, ReasonCode::QuotaExceeded).await;
     client.send(Packet::Publish(publish(QoS::ExactlyOnce, 2))).await;
     client.expect_ack(Packet::PubRec, 2, ReasonCode::QuotaExceeded).await;
-    assert!(bench.fake.calls().is_empty());
+    // It may have been taken on an earlier connection, so it must not be refused either.
     client.send(Packet::Publish(Publish { dup: true, ..publish(QoS::ExactlyOnce, 3) })).await;
-    client.expect_ack(Packet::PubRec, 3, ReasonCode::Success).await;
+    assert_eq!(client.expect_end(ReasonCode::QuotaExceeded).await, 30 * SECOND);
 
     let mut client = bench.connect(V311).await;
     client.send(Packet::Publish(publish(QoS::AtLeastOnce, 1))).await;
     client.expect_silence(20 * SECOND).await;
+    bench.fake.set_full(false);
+    client.send(Packet::Publish(publish(QoS::AtLeastOnce, 2))).await;
     client.expect_close().await;
+    assert!(!bench.fake.calls().iter().any(|call| matches!(call, Call::Publish(..))));
 }
 
 #[tokio::test(start_paused = true)]

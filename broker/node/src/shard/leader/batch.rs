@@ -36,6 +36,8 @@ pub(super) enum Waiter {
     Subscribe { link: LinkId, id: u64, client: Box<str>, owner: OwnerEpoch, filters: Vec<Box<str>> },
     /// A claim with a will, whose outcome is sent when the earlier wills of that topic are routed.
     Claim { link: LinkId, id: u64, will_topic: Box<str> },
+    /// A claim for which there is no room.
+    Refused { link: LinkId, id: u64 },
     /// A slice of retained messages: its reading, and the room that it takes.
     Retained(Box<Rest>, Size),
 }
@@ -43,7 +45,7 @@ pub(super) enum Waiter {
 /// Result of one entry: its outcomes, or `None` if it was not committed or that is unknown.
 pub(super) type Completed = Option<Vec<(Waiter, Outcome)>>;
 
-/// Operations that wait, and entries in flight. The queue has no bound of its own.
+/// Operations that wait, and entries in flight. The windows of the nodes bound the queue.
 pub(super) struct Batch {
     /// Operations that are not proposed yet.
     queue: VecDeque<(Operation, Waiter)>,

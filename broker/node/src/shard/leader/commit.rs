@@ -34,6 +34,9 @@ impl Leader {
                         send(term, link, answer);
                     }
                 }
+                Waiter::Refused { link, id } => {
+                    send(term, link, FromShard::Answer { id, outcome: Outcome::Known(false) });
+                }
                 Waiter::Retained(rest, size) => self.on_slice_committed(term, *rest, size, &outcome),
             }
         }
@@ -85,7 +88,9 @@ impl Leader {
     }
 
     /// Handles the effects of applied entries.
-    pub(super) fn on_effects(&self, term: &mut Term, effects: Vec<Effect>) {
+    pub(super) fn on_effects(&self, term: &mut Term, mut effects: Vec<Effect>) {
+        // All of them are applied, so one look at an inbox finds all its new messages.
+        effects.dedup_by(|one, other| matches!(one, Effect::Ready(_)) && one == other);
         let (mut output, mut has_will) = (Vec::new(), false);
         {
             let state = self.replica.state.lock();
@@ -93,7 +98,7 @@ impl Leader {
                 match effect {
                     Effect::Ready(id) => {
                         term.shares.touch(id);
-                        output.extend(term.deliveries.pump(id, &state, &term.rows));
+                        output.extend(term.deliveries.pump(id, &state, &term.bodies));
                         if let Some(session) = state.session(id) {
                             self.wake_readings(term, session);
                         }

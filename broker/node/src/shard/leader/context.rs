@@ -25,7 +25,9 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn publish_will(&self, key: Box<str>, will: Will, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()>;
     /// Asks the shard of the client's session whether it has the subscription; `None` if that is not known.
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>>;
-    /// Counts a QoS 0 message that was dropped because the leader lags.
+    /// Returns whether a further durable session may be opened for a user who has this many in the shard.
+    fn has_room_for_session(&self, of_user: usize) -> bool;
+    /// Counts a QoS 0 message that was dropped because the link to its receiver lags.
     fn on_overrun(&self);
     /// Counts messages that full inboxes did not take.
     fn on_missed(&self, count: u64);

@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 
-use covey_core::shard::{Body, Operation, Session, SessionId, ShardState, Slot};
+use covey_core::shard::{Operation, Session, SessionId, ShardState, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 
-use super::delivery::{MAX_WINDOW, ReadRow};
+use super::bodies::ReadBody;
+use super::delivery::MAX_WINDOW;
 use super::sent::{Sent, SentMessages};
 
 /// Budget of a turn. A message costs 1; reading it from its row costs [`ROW_COST`] and 1 per KiB more.
@@ -44,7 +45,7 @@ impl Pass {
 /// What a turn reads, and what is left of its budget.
 struct Turn<'a, R> {
     state: &'a ShardState,
-    rows: &'a R,
+    bodies: &'a R,
     sent: &'a SentMessages,
     now: u64,
     budget: usize,
@@ -55,11 +56,11 @@ impl Expiry {
     pub(super) fn search(
         &mut self,
         state: &ShardState,
-        rows: &impl ReadRow,
+        bodies: &impl ReadBody,
         sent: &SentMessages,
         now: u64,
     ) -> Vec<Operation> {
-        let mut turn = Turn { state, rows, sent, now, budget: BUDGET };
+        let mut turn = Turn { state, bodies, sent, now, budget: BUDGET };
         let (earlier, later): (Vec<_>, Vec<_>) =
             state.sessions().filter(|(_, session)| needs_room(session)).partition(|(id, _)| *id <= self.last);
         let former = std::mem::take(&mut self.passes);
@@ -87,7 +88,7 @@ fn needs_room(session: &Session) -> bool {
     session.profile.holder.is_none() && (is_half_full || inbox.has_missed())
 }
 
-impl<R: ReadRow> Turn<'_, R> {
+impl<R: ReadBody> Turn<'_, R> {
     /// Returns expired messages of one inbox, oldest first.
     fn search(&mut self, id: SessionId, session: &Session, pass: &mut Pass) -> Vec<InboxSeq> {
         let (sent, now) = (self.sent, self.now);
@@ -133,9 +134,9 @@ impl<R: ReadRow> Turn<'_, R> {
         if let Some(body) = self.state.cached_body(slot.body) {
             return Some(body.expires_at().unwrap_or(NEVER));
         }
-        let row = self.rows.row(&ShardState::body_key(slot.body))?;
-        self.budget = self.budget.saturating_sub(ROW_COST + row.len() / 1024);
-        Some(Body::decode(&row).ok()?.expires_at().unwrap_or(NEVER))
+        let body = self.bodies.body(slot.body)?;
+        self.budget = self.budget.saturating_sub(ROW_COST + body.data.len() / 1024);
+        Some(body.expires_at().unwrap_or(NEVER))
     }
 }
 
@@ -147,7 +148,7 @@ mod tests {
     use bytes::Bytes;
     use covey_codec::QoS;
     use covey_core::shard::{
-        Claim, End, Enqueue, Entry, Limits, Options, Publication, SenderSeq, Subscription, WantRetained,
+        Body, Claim, End, Enqueue, Entry, Limits, Options, Publication, SenderSeq, Subscription, WantRetained,
     };
     use covey_types::{ConnectionId, NodeEpoch, NodeId};
 
@@ -159,10 +160,10 @@ mod tests {
         reads: Cell<usize>,
     }
 
-    impl ReadRow for Disk {
-        fn row(&self, key: &[u8]) -> Option<Bytes> {
+    impl ReadBody for Disk {
+        fn body(&self, id: u64) -> Option<Body> {
             self.reads.set(self.reads.get() + 1);
-            self.rows.get(key).cloned().map(Bytes::from)
+            self.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
         }
     }
 

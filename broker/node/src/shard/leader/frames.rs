@@ -1,24 +1,19 @@
 //! Frames of nodes.
 
+use std::mem::take;
+
 use bytes::Bytes;
 use covey_codec::topic::{is_shared, split_shared};
 use covey_core::shard::{Claim, Enqueue, Operation, Publication, Qos0Receivers, WantRetained};
-use covey_types::{NodeEpoch, NodeId};
+use covey_types::{NodeEpoch, NodeId, OwnerEpoch};
 
 use super::batch::Waiter;
 use super::routes::Waiting;
 use super::{Leader, Term, drop_link, flush_acknowledgements, note_acknowledged, send, send_all};
+use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
 use crate::shard::wire::{Acknowledgement, FromShard, HeldSession, ToShard};
-
-/// Frames that wait for the leader above which it drops QoS 0 messages: publishers send them faster than it handles
-/// them.
-const MAX_BEHIND: usize = 16 * 1024;
-
-/// Returns whether a frame is dropped while this many others wait for the leader.
-pub(super) fn is_dropped(frame: &ToShard, waiting: usize) -> bool {
-    waiting > MAX_BEHIND && matches!(frame, ToShard::Qos0 { .. })
-}
+use crate::window::admit_qos0;
 
 impl Leader {
     pub(super) fn on_frame(&self, term: &mut Term, link: LinkId, frame: ToShard) {
@@ -31,6 +26,11 @@ impl Leader {
                 }
             }
             ToShard::Open(held) => self.open(term, link, held),
+            ToShard::Call { id, operation: Operation::Claim(claim) } if self.has_no_room_for(&claim) => {
+                // The same claim may be on its way into the log, from a former link.
+                let withdraw = Operation::Withdraw { holder: claim.holder(), client: claim.client };
+                term.batch.push(withdraw, Waiter::Refused { link, id });
+            }
             ToShard::Call { id, operation } => {
                 if let Operation::End(end) = &operation {
                     term.deliveries.stop(&end.client, end.owner, &self.replica.state.lock());
@@ -61,40 +61,54 @@ impl Leader {
     /// Delivers a message to sessions that match at QoS 0, and to one member of each share that does, from the applied
     /// state.
     fn on_qos0(&self, term: &mut Term, message: &Qos0<'_>) {
+        let mut receivers = self.qos0_receivers(term, message);
+        receivers.sort_by_key(|receiver| receiver.link);
+        for of_link in receivers.chunk_by_mut(|one, other| one.link == other.link) {
+            let Some(link) = of_link.first().and_then(|receiver| term.links.get(&receiver.link)) else { continue };
+            let Ok(body) = admit_qos0(&link.qos0_window, message.body.clone(), of_link.len()) else {
+                (0..of_link.len()).for_each(|_| self.context.on_overrun());
+                continue;
+            };
+            for Receiver { link, client, owner, retain_as_published, identifiers } in of_link {
+                let (client, owner, identifiers) = (take(client), *owner, take(identifiers));
+                let (retain, expiry) = (message.retain && *retain_as_published, message.expiry);
+                send(term, *link, FromShard::Qos0 { client, owner, retain, identifiers, expiry, body: body.clone() });
+            }
+        }
+    }
+
+    fn qos0_receivers(&self, term: &mut Term, message: &Qos0<'_>) -> Vec<Receiver> {
+        let (state, mut receivers) = (self.replica.state.lock(), Vec::new());
+        let visit = |id, retain_as_published, identifiers: &[u32]| {
+            if let Some(share) = state.share(id) {
+                let Some((link, client, owner, options)) = term.shares.next_taker(id, share) else { return };
+                let (client, identifiers) = (Box::from(&*client), options.identifier.into_iter().collect());
+                let retain_as_published = options.retain_as_published;
+                receivers.push(Receiver { link, client, owner, retain_as_published, identifiers });
+            } else if let (Some((link, owner)), Some(session)) = (term.deliveries.link_of(id), state.session(id)) {
+                let (client, identifiers) = (session.profile.client.clone(), identifiers.to_vec());
+                receivers.push(Receiver { link, client, owner, retain_as_published, identifiers });
+            }
+        };
+        state.qos0_matches(message.topic, message.publisher, message.receivers, visit);
+        receivers
+    }
+
+    /// Returns whether a claim would open a durable session for which there is no room.
+    fn has_no_room_for(&self, claim: &Claim) -> bool {
+        if claim.expiry == 0 || !self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
+            return false;
+        }
         let state = self.replica.state.lock();
-        let mut output = Vec::new();
-        state.qos0_matches(
-            message.topic,
-            message.publisher,
-            message.receivers,
-            |id, retain_as_published, identifiers| {
-                let delivery = |client, owner, retain_as_published, identifiers| FromShard::Qos0 {
-                    client,
-                    owner,
-                    retain: message.retain && retain_as_published,
-                    identifiers,
-                    expiry: message.expiry,
-                    body: message.body.clone(),
-                };
-                if let Some(share) = state.share(id) {
-                    let Some((link, client, owner, options)) = term.shares.next_taker(id, share) else { return };
-                    let identifiers = options.identifier.into_iter().collect();
-                    output.push((link, delivery(Box::from(&*client), owner, options.retain_as_published, identifiers)));
-                } else if let (Some((link, owner)), Some(session)) = (term.deliveries.link_of(id), state.session(id)) {
-                    let client = session.profile.client.clone();
-                    output.push((link, delivery(client, owner, retain_as_published, identifiers.to_vec())));
-                }
-            },
-        );
-        drop(state);
-        send_all(term, output);
+        let exists = state.session_of(&claim.client).is_some_and(|(_, session)| session.profile.durable);
+        !exists && !self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
     }
 
     /// Notes acknowledgements, which are committed later, and continues the deliveries.
     fn on_acknowledge(&self, term: &mut Term, Acknowledgement { client, owner, sequences }: Acknowledgement) {
         let output = {
             let state = self.replica.state.lock();
-            term.deliveries.acknowledge(client, owner, sequences, &state, &term.rows)
+            term.deliveries.acknowledge(client, owner, sequences, &state, &term.bodies)
         };
         note_acknowledged(term);
         send_all(term, output);
@@ -108,7 +122,7 @@ impl Leader {
             let awaiting: Vec<Box<str>> = state.awaiting(&held.client, owner);
             let client = held.client.clone();
             let waits: Vec<_> = awaiting.into_iter().map(|filter| (client.clone(), owner, filter)).collect();
-            (term.deliveries.open(link, held, &state, &term.rows), waits)
+            (term.deliveries.open(link, held, &state, &term.bodies), waits)
         };
         // Retained messages that an earlier leader or connection did not deliver.
         if !awaiting.is_empty() {
@@ -129,6 +143,15 @@ struct Qos0<'a> {
     receivers: Qos0Receivers,
     expiry: Option<u32>,
     body: &'a Bytes,
+}
+
+/// A connection that gets a message at QoS 0.
+struct Receiver {
+    link: LinkId,
+    client: Box<str>,
+    owner: OwnerEpoch,
+    retain_as_published: bool,
+    identifiers: Vec<u32>,
 }
 
 /// Makes a link the only one of its node and epoch, and answers `Attach`. Returns `false` if the link is closed.
@@ -189,26 +212,4 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
 fn on_enqueue(term: &mut Term, link: LinkId, enqueue: Enqueue) {
     let waiter = Waiter::Enqueue { link, number: enqueue.sender.number };
     term.batch.push(Operation::Enqueue(enqueue), waiter);
-}
-
-#[cfg(test)]
-mod tests {
-    use covey_types::OwnerEpoch;
-
-    use super::*;
-
-    #[test]
-    fn a_leader_that_lags_drops_qos_0_only() {
-        let message = ToShard::Qos0 {
-            topic: "a".into(),
-            publisher: None,
-            retain: false,
-            receivers: Qos0Receivers::All,
-            expiry: None,
-            body: Bytes::new(),
-        };
-        let other = ToShard::CloseMember { share: "s".into(), client: "c".into(), owner: OwnerEpoch::FIRST };
-        assert!(!is_dropped(&message, MAX_BEHIND) && is_dropped(&message, MAX_BEHIND + 1));
-        assert!(!is_dropped(&other, MAX_BEHIND + 1));
-    }
 }

@@ -3,6 +3,7 @@
 
 mod audit;
 mod batch;
+mod bodies;
 mod commit;
 mod context;
 mod delivery;
@@ -20,17 +21,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_core::shard::{Effect, Operation, Slot};
-use covey_raft::{Leadership, RaftGroups, RowReader};
+use covey_mqtt::budget::Budget;
+use covey_raft::{Leadership, RaftGroups};
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
+pub(crate) use bodies::StoredBodies;
 pub(crate) use context::LeaderContext;
 
 use audit::Audit;
 use batch::{Batch, Waiter};
-use delivery::{Deliveries, Output, item};
+use bodies::item;
+use delivery::{Deliveries, Output};
 use expiry::Expiry;
 use retained::Readings;
 use routes::Routes;
@@ -42,11 +46,14 @@ use super::link::{Inbound, LinkId};
 use super::wire::{FromShard, ToShard};
 use crate::membership::FormatLevel;
 use crate::state::{MetaReplica, ShardReplica};
+use crate::window::window;
 
 /// Time from which on collected acknowledgements are committed with the next operation.
 const ACK_COALESCE_DELAY: Duration = Duration::from_millis(20);
 /// Longest time that acknowledgements wait for another operation before they get an entry of their own.
 const ACK_MAX_DELAY: Duration = Duration::from_millis(200);
+/// Pause before a message is read again for which its link had no room. A fast link takes a full window in this time.
+const RESUME_DELAY: Duration = Duration::from_millis(5);
 /// Pause before the leader begins again if it still leads: when Raft rejected an entry on an overloaded machine, all
 /// nodes resend, which adds to the load.
 const REENTRY_DELAY: Duration = Duration::from_millis(100);
@@ -58,7 +65,7 @@ pub(crate) struct Leader {
     /// Commits entries, and tells whether this node leads.
     pub raft: RaftGroups,
     /// Reads message bodies that are not in memory.
-    pub rows: RowReader,
+    pub bodies: StoredBodies,
     /// Applied state of the shard.
     pub replica: Arc<ShardReplica>,
     /// Members, their epochs, and the routes.
@@ -84,7 +91,7 @@ struct Term {
     /// Group of the shard.
     group: GroupId,
     /// Reads message bodies that are not in memory.
-    rows: RowReader,
+    bodies: StoredBodies,
     /// Open links, from this node and from others.
     links: HashMap<LinkId, LinkState>,
     /// Operations on their way into the log.
@@ -105,6 +112,8 @@ struct Term {
     wills: Wills,
     /// When the first of the collected acknowledgements arrived; `None` if there are none.
     acknowledged_since: Option<tokio::time::Instant>,
+    /// When deliveries are resumed whose messages could not be read; `None` if there are none.
+    resume_at: Option<tokio::time::Instant>,
 }
 
 #[derive(Debug)]
@@ -115,6 +124,8 @@ struct LinkState {
     node: Option<(NodeId, NodeEpoch)>,
     /// Frames that arrived before the fence was committed, in order.
     early: Vec<ToShard>,
+    /// Counts the QoS 0 messages that the link has not taken.
+    qos0_window: Budget,
 }
 
 impl Leader {
@@ -162,6 +173,7 @@ impl Leader {
                     self.is_stuck(current)
                 }
                 () = sleep_until(flush_at) => { flush_acknowledgements(current); false }
+                () = sleep_until(current.resume_at) => { self.resume_deliveries(current); false }
                 () = sleep_until(reports_end) => { current.shares.end_reports(&self.replica.state.lock()); false }
             };
             if lost {
@@ -184,11 +196,21 @@ impl Leader {
             0 => {}
             count => self.context.on_expired(count),
         }
+        if term.resume_at.is_none() && term.deliveries.has_postponed() {
+            term.resume_at = Some(tokio::time::Instant::now() + RESUME_DELAY);
+        }
         let is_due = |since: tokio::time::Instant| since.elapsed() >= ACK_COALESCE_DELAY;
         if !term.batch.is_empty() && term.acknowledged_since.is_some_and(is_due) {
             flush_acknowledgements(term);
         }
         term.batch.propose(&self.raft, term.group);
+    }
+
+    fn resume_deliveries(&self, term: &mut Term) {
+        term.resume_at = None;
+        let output = term.deliveries.resume(&self.replica.state.lock(), &term.bodies);
+        note_acknowledged(term);
+        send_all(term, output);
     }
 
     /// Handles queued input, up to 1024 items, so that the batch grows with the load.
@@ -202,12 +224,12 @@ impl Leader {
     /// Gives messages of shares to members with room.
     fn hand_out(&self, term: &mut Term) {
         while term.shares.is_due() {
-            let (now, rows) = (term.batch.time(), &term.rows);
+            let (now, bodies) = (term.batch.time(), &term.bodies);
             let handed = {
                 let state = self.replica.state.lock();
                 // Another member gets nothing that has expired.
                 let read = |sequence, slot: &Slot, dup| {
-                    item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, rows)
+                    item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, bodies)
                 };
                 term.shares.hand_out(&state, read)
             };
@@ -234,7 +256,7 @@ impl Leader {
         Term {
             number: leadership.term,
             group,
-            rows: self.rows.clone(),
+            bodies: self.bodies.clone(),
             links: HashMap::new(),
             batch: Batch::new(state.time()),
             deliveries: Deliveries::new(&state),
@@ -245,18 +267,18 @@ impl Leader {
             readings: Readings::default(),
             wills: Wills::default(),
             acknowledged_since: None,
+            resume_at: None,
         }
     }
 
     fn on_inbound(&self, term: &mut Term, inbound: Inbound) {
         match inbound {
             Inbound::Opened { link, replies } => {
-                term.links.insert(link, LinkState { replies, node: None, early: Vec::new() });
+                term.links.insert(link, LinkState { replies, node: None, early: Vec::new(), qos0_window: window() });
             }
             Inbound::Closed { link } => {
                 drop_link(term, link);
             }
-            Inbound::Frame { frame, .. } if frames::is_dropped(&frame, self.inbound.len()) => self.context.on_overrun(),
             Inbound::Frame { link, frame } => {
                 let serving = term.routes.is_serving();
                 match term.links.get_mut(&link) {

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use covey_core::shard::{ORDERED_CLAIMS, Operation};
+use covey_core::shard::Operation;
 use tracing::warn;
 
 use super::batch::Waiter;
 use super::{Leader, LinkState, Term};
+use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
 
 /// If an entry has no result within this time, the leader drops its state and closes all links, so that nodes resend.
@@ -31,14 +32,15 @@ impl Leader {
                 if is_expired { Operation::Expire { client, owner } } else { Operation::WillDue { client, owner } };
             term.batch.push(due, Waiter::None);
         }
-        if self.format_level.is_at_least(ORDERED_CLAIMS) && state.format_level() < ORDERED_CLAIMS {
-            term.batch.push(Operation::Upgrade { level: ORDERED_CLAIMS }, Waiter::None);
+        let level = FormatLevel::ORDERED_CLAIMS;
+        if self.format_level.is_at_least(level) && state.format_level() < level {
+            term.batch.push(Operation::Upgrade { level }, Waiter::None);
         }
-        if self.format_level.is_at_least(2) && state.key_bytes() > MAX_KEY_BYTES {
+        if self.format_level.is_at_least(FormatLevel::FORGET_KEYS) && state.key_bytes() > MAX_KEY_BYTES {
             term.batch.push(Operation::ForgetKeys { keep_bytes: MAX_KEY_BYTES }, Waiter::None);
         }
-        if self.format_level.is_at_least(1) {
-            for operation in term.expiry.search(&state, &term.rows, term.deliveries.sent(), now) {
+        if self.format_level.is_at_least(FormatLevel::DROP_EXPIRED) {
+            for operation in term.expiry.search(&state, &term.bodies, term.deliveries.sent(), now) {
                 term.batch.push(operation, Waiter::None);
             }
         }

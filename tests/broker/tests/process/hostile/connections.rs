@@ -53,6 +53,15 @@ async fn use_fixed_buffers(address: &str) -> Result<()> {
     Ok(())
 }
 
+/// Gives this thread, which runs the attackers and their TLS, a core only while no other wants it. Real attackers take no
+/// processor time from the broker's machine.
+fn yield_to_others() -> Result<()> {
+    let thread = std::fs::read_link("/proc/thread-self")?;
+    let status = std::process::Command::new("chrt").args(["--idle", "--pid", "0"]).args(thread.file_name()).status()?;
+    anyhow::ensure!(status.success(), "chrt failed");
+    Ok(())
+}
+
 /// Starts attackers for this time, and returns them.
 async fn attack(target: &Arc<Target>, time: Duration) -> JoinSet<()> {
     let (mut attackers, mut ticks, end) = (JoinSet::new(), interval(INTERVAL), Instant::now() + time);
@@ -85,6 +94,9 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
         use_fixed_buffers(&local.address(0)).await?;
     }
     let mut probe = Probe::start(local.address(0))?;
+    if is_long {
+        yield_to_others()?;
+    }
     sleep(time).await;
     let (calm, before) = (probe.p99()?, resident(pid)?);
 

@@ -74,6 +74,8 @@ pub(super) struct Routes {
     dirty: BTreeSet<Box<str>>,
     /// SUBSCRIBEs that wait for confirmations.
     waiting: Vec<Waiting>,
+    /// Whether any of them may be ready: one was added, or a route or a confirmation has changed.
+    may_be_ready: bool,
     /// True while the fence or a change is proposed; only one is at a time.
     publishing: bool,
     /// True when the fence is committed.
@@ -98,6 +100,7 @@ impl Routes {
             confirmed: HashMap::new(),
             dirty: BTreeSet::new(),
             waiting: Vec::new(),
+            may_be_ready: false,
             publishing: true,
             serving: false,
             steps,
@@ -125,15 +128,18 @@ impl Routes {
     /// Notes that the filter's highest QoS may have changed.
     pub(super) fn touch(&mut self, filter: Box<str>) {
         self.dirty.insert(filter);
+        self.may_be_ready = true;
     }
 
     /// Adds a waiting SUBSCRIBE; [`ready`](Self::ready) returns it when its filters are confirmed.
     pub(super) fn wait(&mut self, waiting: Waiting) {
         self.waiting.push(waiting);
+        self.may_be_ready = true;
     }
 
     /// Handles a step. Call [`publish`](Self::publish) and [`ready`](Self::ready) afterwards.
     pub(super) fn on_step(&mut self, step: Step, state: &ShardState, meta: &MetaReplica) {
+        self.may_be_ready = true;
         match step {
             Step::Fenced => {
                 self.serving = true;
@@ -229,6 +235,9 @@ impl Routes {
     /// Removes and returns what no longer waits, in order for each connection. A node repeats only what has no answer, so a
     /// SUBSCRIBE that was overtaken would be applied again after the UNSUBSCRIBE behind it.
     pub(super) fn ready(&mut self, state: &ShardState) -> Vec<Waiting> {
+        if !std::mem::take(&mut self.may_be_ready) {
+            return Vec::new();
+        }
         let confirmed = &self.confirmed;
         // A filter without subscription needs no route.
         let is_confirmed = |filter: &str| match state.route_qos(filter) {

@@ -80,6 +80,10 @@ impl LeaderContext for Fake {
 
     fn on_missed(&self, _count: u64) {}
 
+    fn has_room_for_session(&self, _of_user: usize) -> bool {
+        true
+    }
+
     fn on_overrun(&self) {}
 
     fn on_expired(&self, _count: u64) {}

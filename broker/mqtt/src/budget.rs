@@ -1,0 +1,259 @@
+//! Memory that clients make a node hold, counted in bytes (docs/adr/0025-memory-budget.md).
+//!
+//! ```text
+//!  bytes of the node   0 ──────────── limit ─────────────────── twice the limit ──────────────────►
+//!  a connection may    use its own    hold ALLOWANCE, and more   hold ALLOWANCE
+//!                      bounds         for about a second
+//! ```
+//!
+//! A [`Budget`] counts and refuses nothing: its users look at it before they take more. So it may be exceeded by what they
+//! take at the same time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+/// Bytes that a connection may hold in each direction, however much the node holds.
+pub const ALLOWANCE: usize = 16 << 10;
+/// Most bytes of QoS 0 messages that wait for a connection; one message of any size may wait alone.
+const MAX_QOS0_BYTES: usize = 1 << 20;
+/// Bytes of a message that the node is charged for each receiver. It is charged for the rest once.
+const UNSHARED_BYTES: usize = 1 << 10;
+
+/// A number of bytes with a limit; cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Budget(Arc<Counter>);
+
+#[derive(Debug)]
+struct Counter {
+    limit: usize,
+    used: AtomicUsize,
+    /// Notified when `used` falls to the limit.
+    relieved: Notify,
+}
+
+/// Bytes that count in a [`Budget`] until this value is dropped.
+#[derive(Debug)]
+pub struct Charge {
+    budget: Budget,
+    bytes: usize,
+}
+
+/// Bytes together with their charge.
+struct Charged {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Budget {
+    /// Returns an unused budget of `limit` bytes.
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(Counter { limit, used: AtomicUsize::new(0), relieved: Notify::new() }))
+    }
+
+    /// Returns the bytes that are charged.
+    pub fn used(&self) -> usize {
+        self.0.used.load(Relaxed)
+    }
+
+    /// Returns whether more than the limit is charged.
+    pub fn is_exceeded(&self) -> bool {
+        self.used() > self.0.limit
+    }
+
+    /// Returns whether more than twice the limit is charged.
+    pub fn is_exhausted(&self) -> bool {
+        self.used() > self.0.limit.saturating_mul(2)
+    }
+
+    /// Waits until the budget is not exceeded.
+    pub async fn relieved(&self) {
+        loop {
+            let relieved = self.0.relieved.notified();
+            if !self.is_exceeded() {
+                return;
+            }
+            relieved.await;
+        }
+    }
+
+    /// Counts bytes until the returned value is dropped.
+    pub fn charge(&self, bytes: usize) -> Charge {
+        self.add(bytes);
+        Charge { budget: self.clone(), bytes }
+    }
+
+    /// Returns the same bytes, which count as `size` until their last clone is dropped.
+    pub fn attach(&self, bytes: Bytes, size: usize) -> Bytes {
+        Bytes::from_owner(Charged { bytes, _charge: self.charge(size) })
+    }
+
+    /// Charges a message of `size` bytes once for all its receivers, for as long as one of them has its payload. The
+    /// [`Backlog`] of each receiver charges the first KiB.
+    pub fn share(&self, payload: &mut Bytes, size: usize) {
+        if size > UNSHARED_BYTES {
+            *payload = self.attach(std::mem::take(payload), size - UNSHARED_BYTES);
+        }
+    }
+
+    fn add(&self, bytes: usize) {
+        self.0.used.fetch_add(bytes, Relaxed);
+    }
+
+    fn release(&self, bytes: usize) {
+        let before = self.0.used.fetch_sub(bytes, Relaxed);
+        if before > self.0.limit && before - bytes <= self.0.limit {
+            self.0.relieved.notify_waiters();
+        }
+    }
+}
+
+impl Charge {
+    /// Changes the number of bytes.
+    pub fn set(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes > before {
+            self.budget.add(bytes - before);
+        } else if bytes < before {
+            self.budget.release(before - bytes);
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// The messages that wait for one connection, in bytes; cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Backlog(Arc<Waiting>);
+
+#[derive(Debug)]
+struct Waiting {
+    node: Budget,
+    bytes: AtomicUsize,
+    /// The part of `bytes` that may be dropped.
+    qos0_bytes: AtomicUsize,
+}
+
+/// The place of a message in a [`Backlog`], until this value is dropped.
+#[derive(Debug)]
+pub struct Room {
+    backlog: Backlog,
+    bytes: usize,
+    is_qos0: bool,
+}
+
+impl Backlog {
+    /// Returns the empty backlog of a connection on a node with this budget.
+    pub fn new(node: Budget) -> Self {
+        Self(Arc::new(Waiting { node, bytes: AtomicUsize::new(0), qos0_bytes: AtomicUsize::new(0) }))
+    }
+
+    /// Returns the budget of the node.
+    pub fn node(&self) -> &Budget {
+        &self.0.node
+    }
+
+    /// Returns the bytes of the waiting messages.
+    pub fn bytes(&self) -> usize {
+        self.0.bytes.load(Relaxed)
+    }
+
+    /// Takes room for a message that must not be dropped; its queue has a bound of its own. Without room the connection has to
+    /// be closed.
+    pub fn admit(&self, bytes: usize) -> Option<Room> {
+        let fits = self.bytes() + bytes <= ALLOWANCE || !self.node().is_exhausted();
+        fits.then(|| self.take(bytes, false))
+    }
+
+    /// Takes room for a QoS 0 message. Without room it is dropped.
+    pub fn admit_qos0(&self, bytes: usize) -> Option<Room> {
+        let waiting = self.0.qos0_bytes.load(Relaxed);
+        let fits = self.bytes() + bytes <= ALLOWANCE
+            || (waiting == 0 && !self.node().is_exhausted())
+            || (waiting + bytes <= MAX_QOS0_BYTES && !self.node().is_exceeded());
+        fits.then(|| self.take(bytes, true))
+    }
+
+    fn take(&self, bytes: usize, is_qos0: bool) -> Room {
+        self.0.node.add(bytes.min(UNSHARED_BYTES));
+        self.0.bytes.fetch_add(bytes, Relaxed);
+        if is_qos0 {
+            self.0.qos0_bytes.fetch_add(bytes, Relaxed);
+        }
+        Room { backlog: self.clone(), bytes, is_qos0 }
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        let waiting = &self.backlog.0;
+        waiting.node.release(self.bytes.min(UNSHARED_BYTES));
+        waiting.bytes.fetch_sub(self.bytes, Relaxed);
+        if self.is_qos0 {
+            waiting.qos0_bytes.fetch_sub(self.bytes, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    const LIMIT: usize = 8 << 20;
+
+    #[test]
+    fn a_message_for_many_connections_is_charged_once_until_the_last_one_has_sent_it() {
+        let node = Budget::new(LIMIT);
+        let mut payload = Bytes::from(vec![0; 200_000]);
+        node.share(&mut payload, 200_000);
+        let wait = |_| (Backlog::new(node.clone()).admit(200_000).unwrap(), payload.clone());
+        let mut waiting: Vec<_> = (0..1000).map(wait).collect();
+        drop(payload);
+        assert_eq!(node.used(), 200_000 + 999 * UNSHARED_BYTES);
+        waiting.truncate(1);
+        assert_eq!(node.used(), 200_000);
+        drop(waiting);
+        assert_eq!(node.used(), 0);
+    }
+
+    #[test]
+    fn the_more_the_node_holds_the_less_may_wait_for_a_connection() {
+        let node = Budget::new(LIMIT);
+        let count = |admit: fn(&Backlog, usize) -> Option<Room>, bytes| {
+            let backlog = Backlog::new(node.clone());
+            (0..1000).map_while(|_| admit(&backlog, bytes)).collect::<Vec<_>>().len()
+        };
+        let counts =
+            || [4 << 10, 2 << 20].map(|bytes| (count(Backlog::admit_qos0, bytes), count(Backlog::admit, bytes)));
+        assert_eq!(counts(), [(256, 1000), (1, 1000)]);
+        let mut others = node.charge(LIMIT + 1);
+        assert_eq!(counts(), [(4, 1000), (1, 1000)]);
+        others.set(2 * LIMIT + 1);
+        assert_eq!(counts(), [(4, 4), (0, 0)]);
+    }
+
+    #[test]
+    fn waiters_go_on_when_the_budget_is_no_longer_exceeded() {
+        let budget = Budget::new(10);
+        let (first, mut second) = (budget.charge(10), budget.charge(5));
+        let mut relieved = Box::pin(budget.relieved());
+        second.set(1);
+        assert!(relieved.as_mut().now_or_never().is_none());
+        drop(first);
+        assert!(relieved.now_or_never().is_some());
+    }
+}

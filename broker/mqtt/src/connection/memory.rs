@@ -1,0 +1,104 @@
+//! What a connection does about the memory of its node: it charges its buffers, pauses, or ends.
+//!
+//! A connection is *behind* while more than [`ALLOWANCE`] waits for its client: messages that the client has not read or has no
+//! room for, or a packet that it has not finished. Publishes that wait for the cluster only pause it, since they are not the
+//! client's fault, and neither are messages that wait for acknowledgements which the node does not read.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::close::Ending;
+use super::guard::Guard;
+use super::open::Connection;
+use crate::budget::{ALLOWANCE, Backlog, Charge};
+use crate::session::{Close, Sessions};
+
+/// Interval at which a connection that is paused or may be behind looks at the budget. Nothing wakes it when that changes.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Looks in a row at which a connection may be behind while the budget is exceeded.
+const PATIENCE: u8 = 2;
+/// Looks in a row at which a large packet may wait for its room. The beginnings of many such packets can fill the budget, and
+/// then none gets room until some have left.
+const PACKET_PATIENCE: u8 = 20;
+
+/// The part of a connection in the budget of its node.
+#[derive(Debug)]
+pub(super) struct Memory {
+    backlog: Backlog,
+    /// For its buffers and its unanswered packets.
+    charge: Charge,
+    /// Time of the next look; `None` if there is no reason for one.
+    next_look: Option<Instant>,
+    /// Looks since the connection has been behind and the budget exceeded, both without a break.
+    looks_behind: u8,
+    /// Looks since a large packet has waited for its room.
+    looks_without_room: u8,
+}
+
+impl Memory {
+    pub(super) fn new(backlog: Backlog) -> Self {
+        Self { charge: backlog.node().charge(0), backlog, next_look: None, looks_behind: 0, looks_without_room: 0 }
+    }
+
+    pub(super) fn next_look(&self) -> Option<Instant> {
+        self.next_look
+    }
+}
+
+impl<N: Sessions, G: Guard> Connection<N, G> {
+    /// Returns whether the client is not read until the node holds less. A packet that has its room is read to its end.
+    pub(super) fn waits_for_memory(&self) -> bool {
+        self.memory.backlog.node().is_exceeded()
+            && (self.input.needs_room() || (self.replies.bytes() > ALLOWANCE && self.input.reserved() == 0))
+    }
+
+    /// Charges what the connection holds after a turn, and gives a large packet its room.
+    ///
+    /// # Errors
+    /// Ends a connection that is behind while the budget is exhausted.
+    pub(super) fn charge_memory(&mut self) -> Result<(), Ending> {
+        let is_behind = self.is_behind();
+        let node = self.memory.backlog.node();
+        if self.input.needs_room() && !node.is_exceeded() {
+            self.input.reserve_packet();
+            self.memory.looks_without_room = 0;
+        }
+        self.memory.charge.set(self.input.capacity() + self.output.copied() + self.replies.bytes());
+        if !is_behind {
+            self.memory.looks_behind = 0;
+        } else if node.is_exhausted() {
+            return Err(Close::MemoryLimit.into());
+        }
+        // The queue of a session grows without a turn while the client acknowledges nothing.
+        let may_fall_behind = self.deliveries.has_unacknowledged() || self.input.reserved() > 0;
+        if self.memory.next_look.is_none() && (is_behind || may_fall_behind || self.waits_for_memory()) {
+            self.memory.next_look = Some(Instant::now() + LOOK_EVERY);
+        }
+        Ok(())
+    }
+
+    /// Looks at the budget, if that is due.
+    ///
+    /// # Errors
+    /// Ends a connection that has been behind, or has waited for room, for too long while the budget is exceeded.
+    pub(super) fn look_at_memory(&mut self, now: Instant) -> Result<(), Ending> {
+        if self.memory.next_look.take_if(|due| *due <= now).is_none() {
+            return Ok(());
+        }
+        let is_exceeded = self.memory.backlog.node().is_exceeded();
+        let count = |looks: u8, counts: bool| if counts && is_exceeded { looks + 1 } else { 0 };
+        self.memory.looks_behind = count(self.memory.looks_behind, self.is_behind());
+        self.memory.looks_without_room = count(self.memory.looks_without_room, self.input.needs_room());
+        if self.memory.looks_behind > PATIENCE || self.memory.looks_without_room > PACKET_PATIENCE {
+            return Err(Close::MemoryLimit.into());
+        }
+        Ok(())
+    }
+
+    fn is_behind(&self) -> bool {
+        let is_excused = self.waits_for_memory() && self.output.stalled().is_none();
+        (self.memory.backlog.bytes() + self.output.len() > ALLOWANCE && !is_excused)
+            || (self.input.reserved() > 0 && self.is_readable())
+    }
+}

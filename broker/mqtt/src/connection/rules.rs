@@ -1,0 +1,71 @@
+//! Changes of the access rules while a client is connected.
+
+use std::sync::Arc;
+
+use covey_codec::ReasonCode;
+use futures::FutureExt;
+use tracing::info;
+
+use super::auth::Login;
+use super::close::{Closed, Ending};
+use super::denials::LOGGED_TOPIC;
+use super::guard::{Guard, Principal};
+use super::open::Connection;
+use super::pace::Pace;
+use super::replies::{Order, Reply};
+use crate::session::{Session, Sessions};
+
+impl<N: Sessions, G: Guard> Connection<N, G> {
+    /// Refreshes the principal and its subscriptions under the new rules, unless the client is banned or its certificate is
+    /// refused.
+    pub(super) fn on_rules(&mut self) -> Result<(), Ending> {
+        self.login.as_deref().map_or(Ok(()), Login::check_certificate)?;
+        if let Some(ban) = self.context.guard.ban_of(self.principal.name(), &self.client_id, self.peer) {
+            // DISCONNECT has no code for a ban (3.14.2.1).
+            return Err(Ending::told(Closed::Banned, ReasonCode::AdministrativeAction, ban));
+        }
+        let fresh = self.context.guard.refresh(&self.principal, &self.client_id);
+        let Some(principal) = fresh else {
+            return Err(Ending::told(
+                Closed::Revoked,
+                ReasonCode::NotAuthorized,
+                "user was removed or may no longer use the client id",
+            ));
+        };
+        self.set_principal(principal);
+        Ok(())
+    }
+
+    /// Puts the rights of this principal in force, unless they are.
+    pub(super) fn set_principal(&mut self, principal: Arc<G::Principal>) {
+        if !Arc::ptr_eq(&principal, &self.principal) {
+            if principal.quotas() != self.principal.quotas() {
+                let seat = self.context.accounts.keep(&*principal, &self.client_id);
+                self.pace = Pace::new(&self.context, principal.name(), self.peer, seat);
+            }
+            self.principal = principal;
+            self.denials = 0;
+            self.checks_deliveries = true;
+            self.revoke_subscriptions();
+        }
+    }
+
+    /// Removes the subscriptions that the rules do not allow.
+    pub(super) fn revoke_subscriptions(&mut self) {
+        let (principal, client_id) = (&self.principal, &self.client_id);
+        let in_part = self.context.limits.grants_in_part;
+        let revoked = self.filters.revoke(|filter, qos| {
+            principal.may_subscribe(client_id, filter, qos).is_ok()
+                || (in_part && principal.may_subscribe_in_part(client_id, filter, qos))
+        });
+        let Some(first) = revoked.first() else { return };
+        let filter: String = first.chars().take(LOGGED_TOPIC).collect();
+        info!(count = revoked.len(), ?filter, "subscriptions revoked");
+        self.record("subscribe", first, "the rules no longer allow it: the subscription was removed");
+        for _ in &revoked {
+            self.context.observer.subscription_revoked();
+        }
+        let done = self.session.unsubscribe(revoked);
+        self.replies.push(Order::Subscription, 0, done.map(|_| Reply::Revoked));
+    }
+}

@@ -1,0 +1,171 @@
+//! Connections on a node whose budget of memory is exceeded.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use covey_codec::packet::Publish;
+use covey_codec::{Packet, QoS, ReasonCode, encode};
+use tokio::time::{Instant, sleep};
+
+use super::client::{Client, connect, publish};
+use super::deliver::delivery;
+use super::fake::{Call, Count};
+use super::{Bench, SECOND, V5, limits};
+use crate::budget::Charge;
+use crate::connection::{Closed, Limits};
+use crate::session::Event;
+
+const LARGE: usize = 100_000;
+
+fn bench() -> Bench {
+    Bench::with(Limits { max_packet_size: 256 << 10, held_bytes_max: 1 << 20, receive_maximum: 64, ..limits() })
+}
+
+/// Charges the budget of the node this many times, and a byte more.
+fn others(bench: &Bench, times: usize) -> Charge {
+    bench.fake.backlog.node().charge((times << 20) + 1)
+}
+
+fn used(bench: &Bench) -> usize {
+    bench.fake.backlog.node().used()
+}
+
+fn message(id: u16, size: usize) -> Packet {
+    Packet::Publish(Publish { payload: vec![7; size].into(), ..publish(QoS::AtLeastOnce, id) })
+}
+
+fn encoded(packet: &Packet) -> BytesMut {
+    let mut bytes = BytesMut::new();
+    encode(packet, V5, &mut bytes).unwrap();
+    bytes
+}
+
+/// Returns a client whose stream buffers little, and to which a large message is on its way.
+async fn behind(bench: &Bench) -> Client {
+    let mut client = Client::new(bench.stream(1024), V5);
+    client.send(Packet::Connect(Box::new(connect(V5)))).await;
+    client.connack().await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, LARGE))).await;
+    client
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_publisher_is_paused_above_the_budget_and_goes_on_below_it() {
+    let bench = bench();
+    let (mut client, others) = (bench.connect(V5).await, others(&bench, 1));
+    bench.fake.set(|state| state.hold = true);
+    client.send_all((1..=20).map(|id| message(id, 5000))).await;
+    client.expect_silence(60 * SECOND).await;
+    assert_eq!(bench.fake.calls().len(), 4, "the fourth one is beyond the allowance");
+    drop(others);
+    sleep(SECOND).await;
+    assert_eq!(bench.fake.calls().len(), 20);
+    assert!(used(&bench) > LARGE, "unanswered publishes are charged");
+    for id in 1..=20 {
+        bench.fake.complete(usize::from(id) - 1);
+        client.expect_ack(Packet::PubAck, id, ReasonCode::Success).await;
+    }
+    assert_eq!(used(&bench), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_packet_waits_for_room_while_small_ones_pass() {
+    let bench = bench();
+    let (mut client, others) = (bench.connect(V5).await, others(&bench, 1));
+    client.send_all([message(1, 5000), message(2, LARGE)]).await;
+    client.expect_ack(Packet::PubAck, 1, ReasonCode::Success).await;
+    client.expect_silence(9 * SECOND).await;
+    assert!(used(&bench) < (1 << 20) + LARGE / 2, "{} bytes are charged", used(&bench));
+    drop(others);
+    client.expect_ack(Packet::PubAck, 2, ReasonCode::Success).await;
+    assert!(matches!(&bench.fake.calls()[1], Call::Publish(message, _) if message.payload == vec![7; LARGE]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_does_not_finish_a_large_packet_is_closed_only_above_the_budget() {
+    let bench = bench();
+    let mut client = bench.connect(V5).await;
+    client.send_bytes(&encoded(&message(1, LARGE))[..LARGE / 2]).await;
+    client.expect_silence(60 * SECOND).await;
+    assert!(used(&bench) > LARGE);
+    let _others = others(&bench, 1);
+    let waited = client.expect_end(ReasonCode::QuotaExceeded).await;
+    assert!((SECOND..=2 * SECOND).contains(&waited), "its time counts from the excess: {waited:?}");
+    assert!(bench.counts.has(Count::Closed(Closed::MemoryLimit)));
+    assert_eq!(used(&bench), (1 << 20) + 1, "its packet is freed before the socket is closed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn packets_that_wait_for_room_do_not_keep_the_budget_exceeded_for_ever() {
+    let bench = Bench::with(Limits { max_packet_size: 256 << 10, max_connections: 100, ..limits() });
+    let (others, mut clients) = (others(&bench, 1), Vec::new());
+    for _ in 0..80 {
+        let mut client = bench.connect(V5).await;
+        client.send_bytes(&encoded(&message(1, LARGE))[..LARGE / 2]).await;
+        clients.push(client);
+    }
+    sleep(SECOND).await;
+    drop(others);
+    assert!(bench.fake.backlog.node().is_exceeded());
+    sleep(15 * SECOND).await;
+    assert!(!bench.fake.backlog.node().is_exceeded());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_whose_acknowledgements_are_not_read_is_not_closed_for_its_queue() {
+    let bench = bench();
+    let (mut client, _others) = (bench.connect(V5).await, others(&bench, 1));
+    bench.fake.set(|state| state.hold = true);
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(1), 10))).await;
+    client.recv().await;
+    client.send_all((1..=5).map(|id| message(id, 5000))).await;
+    let _queued = bench.fake.backlog.admit(LARGE).unwrap();
+    client.expect_silence(60 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_behind_is_closed_soon_above_the_budget_and_at_once_above_twice_as_much() {
+    for (times, after) in [(1, SECOND * 3 / 2), (2, Duration::ZERO)] {
+        let bench = bench();
+        let (_others, began) = (others(&bench, times), Instant::now());
+        let _client = behind(&bench).await;
+        bench.all_over().await;
+        assert_eq!(began.elapsed(), after);
+        assert!(bench.counts.has(Count::Closed(Closed::MemoryLimit)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_acknowledges_nothing_is_closed_when_its_queue_has_grown() {
+    let bench = bench();
+    let (mut client, _others) = (bench.connect(V5).await, others(&bench, 1));
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(1), 10))).await;
+    client.recv().await;
+    client.expect_silence(60 * SECOND).await;
+    let _queued = bench.fake.backlog.admit(LARGE).unwrap();
+    assert!(client.expect_end(ReasonCode::QuotaExceeded).await <= 2 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_keeps_up_gets_large_messages_above_the_budget_whole_and_in_order() {
+    let bench = bench();
+    let _others = others(&bench, 1);
+    let mut client = behind(&bench).await;
+    for _ in 0..5 {
+        for size in [10, 20_000, LARGE] {
+            bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, size))).await;
+        }
+    }
+    for size in [LARGE, 10, 20_000].into_iter().cycle().take(16) {
+        assert!(matches!(client.recv().await, Packet::Publish(publish) if publish.payload == vec![1; size]));
+    }
+    client.expect_silence(60 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_payload_is_not_copied_for_each_connection() {
+    let bench = bench();
+    let _client = behind(&bench).await;
+    sleep(SECOND).await;
+    assert!(used(&bench) < 1000, "{} bytes are charged", used(&bench));
+}

@@ -1,0 +1,305 @@
+//! A node's client of one shard: sends operations to whichever node leads it, in order, and resends until they have an
+//! outcome.
+//!
+//! Invariant: an `Enqueue` with a number is sent to every new leader until its outcome is known or the epoch is over.
+
+mod serve;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use covey_core::shard::{Claim, Enqueue, Holder, Operation, Outcome, Publication, Qos0Receivers, SenderSeq, ShareId};
+use covey_mqtt::budget::{Budget, Charge};
+use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::serve::Search;
+use super::link::{Link, LinkSender};
+use super::members::Members;
+use super::wire::{Acknowledgement, FromShard, HeldSession, SharedDelivery, ToShard};
+use crate::membership::FormatLevel;
+use crate::window::{self, Dropped};
+
+/// Receiver of deliveries and of lost sessions.
+pub(crate) trait DeliverySink: Send + Sync + 'static {
+    /// Handles a frame that answers neither an operation nor `Attach`. Returns deliveries to acknowledge to the leader:
+    /// those that it repeats although they were acknowledged, and those that cannot be decoded.
+    fn on_shard(&self, event: FromShard) -> Option<Acknowledgement>;
+
+    /// Sends messages of a share to the member's client. Returns those that cannot be decoded.
+    fn on_shared(&self, delivery: &SharedDelivery) -> Vec<InboxSeq>;
+}
+
+/// Finds the shard's leader and opens a link to it.
+pub(crate) trait ShardDialer: Send + Sync + 'static {
+    /// Returns both ends of a link; `None` if no leader is known or reached. `attempt` counts the links that were tried since
+    /// the last leader was lost, from 0: where the leader is not known, each attempt asks another node.
+    fn dial(&self, shard: ShardId, attempt: usize) -> BoxFuture<'_, Option<Link>>;
+}
+
+/// Client of one shard; one per node and shard.
+#[derive(Debug)]
+pub(crate) struct ShardClient {
+    /// Number of the shard.
+    shard: ShardId,
+    /// This node.
+    node: NodeId,
+    /// Which frames all members read.
+    format_level: FormatLevel,
+    /// What is sent, or waits for an answer.
+    state: Mutex<State>,
+    /// Counts the messages without an outcome.
+    window: Budget,
+    /// Counts the QoS 0 messages that the leader or its stream has not taken.
+    qos0_window: Budget,
+}
+
+/// What is lost with the epoch, except `call`.
+#[derive(Debug, Default)]
+struct State {
+    /// Epoch under which the client sends; `None` between epochs, when nothing is sent.
+    epoch: Option<NodeEpoch>,
+    /// Number of the last `Enqueue` of this epoch.
+    number: u64,
+    /// Messages without an outcome, by number.
+    enqueues: BTreeMap<u64, (Enqueue, oneshot::Sender<Outcome>, Charge)>,
+    /// Id of the last call; it is not reset, so a late answer of an earlier epoch matches no call.
+    call: u64,
+    /// Calls without an answer, by id.
+    calls: BTreeMap<u64, Call>,
+    /// Sessions that connections of this node hold, by client id.
+    held: HashMap<Box<str>, HeldSession>,
+    /// Connections of this node that are members of shares.
+    members: Members,
+    /// Since when operations wait without any answer from the leader; `None` if none waits, or not checked yet.
+    waiting: Option<Instant>,
+    /// Link to the leader that has sent `Attached`; `None` while there is none.
+    link: Option<LinkSender>,
+    /// The search for the leader; `None` while there is a link, and between epochs.
+    search: Option<Search>,
+    /// Cancelled at a new epoch: the current link is closed.
+    stale: CancellationToken,
+}
+
+/// An operation that waits for its answer.
+#[derive(Debug)]
+struct Call {
+    /// The operation, kept for resending.
+    operation: Operation,
+    /// Receives the outcome.
+    answer: oneshot::Sender<Outcome>,
+    /// Not sent to a leader that attaches after this time; `None` for no limit.
+    until: Option<Instant>,
+    /// Whether a leader may have got it.
+    is_sent: bool,
+}
+
+/// A claim that waits for its outcome.
+#[derive(Debug)]
+pub(crate) struct PendingClaim {
+    /// The connection that holds the session if the claim succeeds.
+    pub(crate) holder: Holder,
+    /// Resolves to the outcome.
+    pub(crate) answer: oneshot::Receiver<Outcome>,
+    /// Id of its call.
+    call: u64,
+}
+
+impl ShardClient {
+    pub(crate) fn new(shard: ShardId, node: NodeId, format_level: FormatLevel) -> Arc<Self> {
+        let (window, qos0_window) = (window::window(), window::window());
+        Arc::new(Self { shard, node, format_level, state: Mutex::default(), window, qos0_window })
+    }
+
+    /// Returns the window of the messages without an outcome. Publishers wait while it is exceeded.
+    pub(crate) fn window(&self) -> &Budget {
+        &self.window
+    }
+
+    /// Starts an epoch: numbers begin at 1 and operations of the former epoch are dropped. `None` ends the present
+    /// one.
+    pub(crate) fn reset(&self, epoch: Option<NodeEpoch>) {
+        let mut state = self.state.lock();
+        state.stale.cancel();
+        *state = State { epoch, call: state.call, ..State::default() };
+    }
+
+    /// Assigns the next number to a message and sends it. The receiver resolves to the outcome, or to an error if
+    /// `epoch` is over before there is one.
+    pub(crate) fn enqueue(&self, epoch: NodeEpoch, publication: Publication) -> oneshot::Receiver<Outcome> {
+        let (answer, receiver) = oneshot::channel();
+        let mut state = self.state.lock();
+        if state.epoch != Some(epoch) {
+            return receiver;
+        }
+        state.number += 1;
+        let number = state.number;
+        let floor = state.enqueues.first_key_value().map_or(number, |(lowest, _)| *lowest);
+        let charge = self.window.charge(window::size(&publication));
+        let enqueue = Enqueue { sender: SenderSeq { node: self.node, epoch, number, floor }, publication };
+        state.waiting.get_or_insert_with(Instant::now);
+        if self.format_level.is_at_least(FormatLevel::PUBLISH_FRAME) {
+            state.send(|| ToShard::Publish(enqueue.clone()));
+        } else {
+            state.send(|| ToShard::Enqueue(enqueue.clone()));
+            let message = &enqueue.publication;
+            state.send(|| ToShard::qos0(message, message.body.clone(), Qos0Receivers::SubscribedAtQos0));
+        }
+        state.enqueues.insert(number, (enqueue, answer, charge));
+        receiver
+    }
+
+    /// Sends an operation, and resends it to every new leader until it has an answer. The receiver resolves to an
+    /// error if the epoch ends before.
+    pub(crate) fn call(&self, operation: Operation) -> oneshot::Receiver<Outcome> {
+        self.state.lock().call(operation, None)
+    }
+
+    /// Gives a claim the next of `connections` and sends it, both under one lock: the shard refuses a claim below the last one.
+    /// It is not sent to a leader that attaches after `until`, since the client may have connected elsewhere by then.
+    pub(crate) fn claim(
+        &self,
+        claim: impl FnOnce(ConnectionId) -> Claim,
+        connections: &AtomicU64,
+        until: Instant,
+    ) -> PendingClaim {
+        let mut state = self.state.lock();
+        let claim = claim(ConnectionId::new(connections.fetch_add(1, Ordering::Relaxed)));
+        PendingClaim {
+            holder: claim.holder(),
+            answer: state.call(Operation::Claim(claim), Some(until)),
+            call: state.call,
+        }
+    }
+
+    /// Takes back a claim whose outcome is unknown. Otherwise its session could count as connected until the epoch ends.
+    /// Returns `false` if a member may be unable to apply that.
+    pub(crate) fn withdraw(&self, client: Box<str>, claim: &PendingClaim) -> bool {
+        let mut state = self.state.lock();
+        // While the shard has no leader, each attempt of each client would leave two calls behind.
+        let is_unsent = state.calls.get(&claim.call).is_some_and(|call| !call.is_sent);
+        if !is_unsent && !self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
+            return false;
+        }
+        state.calls.remove(&claim.call);
+        if !is_unsent {
+            drop(state.call(Operation::Withdraw { client, holder: claim.holder }, None));
+        }
+        true
+    }
+
+    /// Sends a QoS 0 message, once.
+    ///
+    /// # Errors
+    /// Returns why it was dropped.
+    pub(crate) fn send_qos0(&self, message: &Publication) -> Result<(), Dropped> {
+        let body = window::admit_qos0(&self.qos0_window, message.body.clone(), 1)?;
+        let mut state = self.state.lock();
+        state.send(|| ToShard::qos0(message, body, Qos0Receivers::All));
+        state.link.as_ref().map(drop).ok_or(Dropped::Unreachable)
+    }
+
+    /// Sends an acknowledgement, once. The next leader repeats the deliveries if it is lost.
+    pub(crate) fn acknowledge(&self, acknowledgement: Acknowledgement) {
+        self.state.lock().send(|| acknowledgement.into());
+    }
+
+    /// Registers a session that a connection of this node holds; every leader is told.
+    pub(crate) fn hold(&self, held: HeldSession) {
+        let mut state = self.state.lock();
+        // Calls may come in another order than the claims were committed: the newest owner stays.
+        if state.held.get(&held.client).is_some_and(|known| known.owner > held.owner) {
+            return;
+        }
+        state.send(|| ToShard::Open(held.clone()));
+        state.held.insert(held.client.clone(), held);
+    }
+
+    /// Unregisters a session, unless a newer owner was registered since.
+    pub(crate) fn let_go(&self, client: &str, owner: OwnerEpoch) {
+        let mut state = self.state.lock();
+        if state.held.get(client).is_some_and(|held| held.owner == owner) {
+            state.held.remove(client);
+        }
+    }
+
+    /// Takes messages of a share for a connection of this node, at most `window` unacknowledged ones; every leader is told.
+    pub(crate) fn open_member(&self, share: &str, client: &str, owner: OwnerEpoch, window: u16) {
+        let mut state = self.state.lock();
+        if let Some(member) = state.members.open(share, client, owner, window) {
+            state.send(|| ToShard::OpenMember(member));
+        }
+    }
+
+    /// Takes no more messages of a share for the connection. Those that it has not acknowledged go to other members.
+    pub(crate) fn close_member(&self, share: &str, client: &str, owner: OwnerEpoch) {
+        let mut state = self.state.lock();
+        state.members.close(share, client, owner);
+        state.send(|| ToShard::CloseMember { share: share.into(), client: client.into(), owner });
+    }
+
+    /// Removes a message that a member has acknowledged from its share. Repeated to every leader until it is committed.
+    pub(crate) fn acknowledge_shared(
+        &self,
+        share: &str,
+        number: ShareId,
+        client: &str,
+        owner: OwnerEpoch,
+        sequence: InboxSeq,
+    ) {
+        // Under one lock: a new leader learns of the message as unacknowledged, or by the repeated call.
+        let mut state = self.state.lock();
+        state.members.acknowledged(share, number, client, owner, sequence);
+        let (client, sequences) = (client.into(), vec![sequence]);
+        // The outcome is not needed.
+        drop(state.call(Operation::AcknowledgeShared { share: number, client, sequences }, None));
+    }
+}
+
+impl State {
+    /// Sends an operation and keeps it until it has an answer.
+    fn call(&mut self, operation: Operation, until: Option<Instant>) -> oneshot::Receiver<Outcome> {
+        let (answer, receiver) = oneshot::channel();
+        self.call += 1;
+        let id = self.call;
+        self.waiting.get_or_insert_with(Instant::now);
+        self.send(|| ToShard::Call { id, operation: operation.clone() });
+        self.calls.insert(id, Call { operation, answer, until, is_sent: self.link.is_some() });
+        receiver
+    }
+
+    /// Sends on the link, if there is one; forgets a closed one.
+    fn send(&mut self, message: impl FnOnce() -> ToShard) {
+        if self.link.as_ref().is_some_and(|link| !link.send(message())) {
+            self.link = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_core::shard::Limits;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_claim_that_no_leader_has_got_leaves_nothing_behind() {
+        let (node, epoch) = (NodeId::new(1), NodeEpoch::FIRST);
+        let client = ShardClient::new(ShardId::new(0), node, FormatLevel::default());
+        client.reset(Some(epoch));
+        let limits = Limits { messages: 1, bytes: 1, subscriptions: 1 };
+        let claim = |connection| {
+            let (client, principal) = ("c".into(), "p".into());
+            Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 0, will: None, limits }
+        };
+        let pending = client.claim(claim, &AtomicU64::new(1), Instant::now());
+        assert_eq!(client.state.lock().calls.len(), 1);
+        assert!(client.withdraw("c".into(), &pending));
+        assert!(client.state.lock().calls.is_empty());
+    }
+}

@@ -1,0 +1,237 @@
+//! The task of a shard's client: finds the leader, resends what has no outcome, and handles the leader's frames.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_core::shard::Outcome;
+use covey_types::NodeEpoch;
+use futures::StreamExt as _;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, trace, warn};
+
+use super::{DeliverySink, ShardClient, ShardDialer, State};
+use crate::channel::reply;
+use crate::shard::link::{Link, LinkSender};
+use crate::shard::wire::{FromShard, SharedDelivery, ToShard};
+
+/// Timeout of a connection attempt to the leader, and interval of the check for a stalled link.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A link without any answer for this long, while operations wait, is reopened. Resends are deduplicated.
+const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A shard whose leader has not been found for this long counts as unreachable. After the death of a leader the next one is found within a second.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
+/// Most frames of the leader that are handled before other tasks have their turn.
+const FRAMES_PER_TURN: usize = 128;
+
+/// A search for the shard's leader.
+#[derive(Debug)]
+pub(super) struct Search {
+    /// When the last leader was lost, or the epoch began.
+    since: Instant,
+    /// Number of links that were tried.
+    attempts: usize,
+    /// True once this search was logged as unsuccessful.
+    logged: bool,
+}
+
+impl ShardClient {
+    fn deliver_shared(&self, delivery: &SharedDelivery, sink: &impl DeliverySink) {
+        self.state.lock().members.delivered(delivery);
+        let SharedDelivery { share, number, client, owner, .. } = delivery;
+        for sequence in sink.on_shared(delivery) {
+            self.acknowledge_shared(share, *number, client, *owner, sequence);
+        }
+    }
+
+    /// Returns whether the shard's leader has not been found for [`UNREACHABLE_AFTER`].
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.state.lock().search.as_ref().is_some_and(Search::is_long)
+    }
+
+    /// Keeps a link to the leader until shutdown.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        dialer: Arc<impl ShardDialer>,
+        sink: Arc<impl DeliverySink>,
+        shutdown: CancellationToken,
+    ) {
+        loop {
+            let pause = if self.state.lock().epoch.is_none() { 20 } else { 10 };
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = self.serve(&*dialer, &*sink) => {}
+            }
+            self.state.lock().link = None;
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(Duration::from_millis(pause)) => {}
+            }
+        }
+    }
+
+    /// Opens one link and serves it until it breaks or the epoch changes.
+    async fn serve(&self, dialer: &impl ShardDialer, sink: &impl DeliverySink) {
+        let (epoch, stale, attempt) = {
+            let mut state = self.state.lock();
+            let Some(epoch) = state.epoch else { return };
+            (epoch, state.stale.clone(), state.next_attempt())
+        };
+        self.log_long_search();
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial(self.shard, attempt)).await;
+        let Some(Link { to, from }) = connecting.ok().flatten() else { return };
+        let sessions = self.state.lock().held.values().cloned().collect();
+        let attach = ToShard::Attach { shard: self.shard, node: self.node, epoch, sessions };
+        if !to.send(attach) {
+            return;
+        }
+        self.state.lock().waiting = None;
+        let (mut tick, mut from) = (tokio::time::interval(CONNECT_TIMEOUT), from.ready_chunks(FRAMES_PER_TURN));
+        loop {
+            let frames = tokio::select! {
+                () = stale.cancelled() => return,
+                frames = from.next() => frames,
+                _ = tick.tick() => {
+                    self.log_long_search();
+                    if self.is_stuck() {
+                        warn!(shard = self.shard.get(), "no answer from the shard's leader; reopening the link");
+                        return;
+                    }
+                    continue;
+                }
+            };
+            let Some(frames) = frames else { return };
+            let is_busy = frames.len() == FRAMES_PER_TURN;
+            for frame in frames {
+                if !self.on_frame(frame, epoch, &to, sink) {
+                    return;
+                }
+            }
+            if is_busy {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Handles a frame of the leader. Returns `false` if the link must be reopened.
+    fn on_frame(&self, frame: FromShard, epoch: NodeEpoch, link: &LinkSender, sink: &impl DeliverySink) -> bool {
+        match frame {
+            FromShard::Attached => self.attached(epoch, link),
+            FromShard::Answer { id, outcome } => self.answer(id, outcome),
+            FromShard::Enqueued { number, outcome } => return self.enqueued(epoch, number, outcome),
+            FromShard::DeliverShared(delivery) => self.deliver_shared(&delivery, sink),
+            event => sink.on_shard(event).into_iter().for_each(|again| self.acknowledge(again)),
+        }
+        true
+    }
+
+    /// Logs once per search that the shard is unreachable.
+    fn log_long_search(&self) {
+        let mut state = self.state.lock();
+        let sessions = state.held.len();
+        if let Some(search) = state.search.as_mut().filter(|search| !search.logged && search.is_long()) {
+            search.logged = true;
+            warn!(
+                shard = self.shard.get(),
+                sessions, "the shard's leader is not found; its durable sessions here get no deliveries"
+            );
+        }
+    }
+
+    /// Returns whether operations have waited without any answer for longer than [`LINK_STALL_TIMEOUT`]. Polled; the first call
+    /// with waiting operations starts the timer.
+    fn is_stuck(&self) -> bool {
+        let mut state = self.state.lock();
+        if state.enqueues.is_empty() && state.calls.is_empty() {
+            state.waiting = None;
+            return false;
+        }
+        state.waiting.get_or_insert_with(Instant::now).elapsed() > LINK_STALL_TIMEOUT
+    }
+
+    /// Handles `Attached`: resends everything without an outcome, in order, before anything new.
+    fn attached(&self, epoch: NodeEpoch, link: &LinkSender) {
+        let mut state = self.state.lock();
+        if state.epoch != Some(epoch) {
+            return;
+        }
+        debug!(
+            shard = self.shard.get(),
+            enqueues = state.enqueues.len(),
+            calls = state.calls.len(),
+            "attached to the shard's leader"
+        );
+        state.link = Some(link.clone());
+        if state.search.take().is_some_and(|search| search.logged) {
+            info!(shard = self.shard.get(), "the shard's leader is found again");
+        }
+        let now = Instant::now();
+        state.calls.retain(|_, call| call.until.is_none_or(|until| now < until));
+        state.calls.values_mut().for_each(|call| call.is_sent = true);
+        let calls: Vec<ToShard> =
+            state.calls.iter().map(|(id, call)| ToShard::Call { id: *id, operation: call.operation.clone() }).collect();
+        let enqueues: Vec<ToShard> =
+            state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.clone())).collect();
+        // Sessions that were registered after `Attach` was sent.
+        let held: Vec<ToShard> = state.held.values().cloned().map(ToShard::Open).collect();
+        let members: Vec<ToShard> = state.members.iter().cloned().map(ToShard::OpenMember).collect();
+        calls.into_iter().chain(enqueues).chain(held).chain(members).for_each(|message| state.send(|| message));
+    }
+
+    /// Resolves a call and restarts the stall timer.
+    fn answer(&self, id: u64, outcome: Outcome) {
+        let answered = {
+            let mut state = self.state.lock();
+            state.waiting = None;
+            state.calls.remove(&id)
+        };
+        if let Some(call) = answered {
+            reply(call.answer, outcome);
+        }
+    }
+
+    /// Resolves an `Enqueue`. Returns `false` if the link must be reopened: on a gap, to resend in order, and after its epoch.
+    fn enqueued(&self, epoch: NodeEpoch, number: u64, outcome: Outcome) -> bool {
+        match outcome {
+            Outcome::Gap { expected } => {
+                debug!(
+                    shard = self.shard.get(),
+                    number, expected, "enqueues out of order; reopening the link to resend"
+                );
+                return false;
+            }
+            // The epoch is over, which the node learns from meta. Whether the message was enqueued before is unknown.
+            Outcome::Stale => trace!(shard = self.shard.get(), number, "enqueue of an ended epoch"),
+            outcome => {
+                let answered = {
+                    let mut state = self.state.lock();
+                    // The next epoch uses the same numbers.
+                    if state.epoch != Some(epoch) {
+                        return false;
+                    }
+                    state.waiting = None;
+                    state.enqueues.remove(&number)
+                };
+                if let Some((_, answer, _)) = answered {
+                    reply(answer, outcome);
+                }
+            }
+        }
+        true
+    }
+}
+
+impl Search {
+    fn is_long(&self) -> bool {
+        self.since.elapsed() > UNREACHABLE_AFTER
+    }
+}
+
+impl State {
+    /// Returns the number of the next attempt to find the leader, from 0.
+    fn next_attempt(&mut self) -> usize {
+        let search = self.search.get_or_insert_with(|| Search { since: Instant::now(), attempts: 0, logged: false });
+        search.attempts += 1;
+        search.attempts - 1
+    }
+}

@@ -1,0 +1,277 @@
+//! Deliveries from the leader of a shard to the holders of its sessions: from the head of the inbox, within a window,
+//! continued by acknowledgements. Nothing here is committed; a new leader sends the same messages under the same
+//! sequence numbers.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+
+use bytes::Bytes;
+use covey_core::shard::{SessionId, ShardState};
+use covey_mqtt::budget::Budget;
+use covey_types::{InboxSeq, OwnerEpoch};
+
+use super::bodies::{ReadBody, Within, item};
+use super::sent::{Sent, SentMessages};
+use crate::session::PACKET_IDS;
+use crate::shard::link::LinkId;
+use crate::shard::wire::{FromShard, HeldSession};
+use crate::window::window;
+
+/// Most unacknowledged deliveries of one session.
+pub(super) const MAX_WINDOW: u16 = 128;
+/// Bytes of unacknowledged deliveries of one session from which on nothing more is sent.
+const MAX_UNACKNOWLEDGED_BYTES: usize = 1 << 20;
+
+/// A session whose holder receives deliveries over a link.
+#[derive(Debug)]
+struct Outgoing {
+    /// Link of the holder's node.
+    link: LinkId,
+    /// Client id.
+    client: Box<str>,
+    /// Owner epoch of the holder.
+    owner: OwnerEpoch,
+    /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`]; 0 once the connection has ended.
+    window: usize,
+    /// Sequence number from which the next delivery is taken.
+    next: InboxSeq,
+    /// Bytes of each unacknowledged delivery, by sequence number.
+    unacknowledged: BTreeMap<InboxSeq, usize>,
+    /// Sum of the bytes in `unacknowledged`.
+    bytes: usize,
+    /// QoS 2 messages that were delivered as if a former leader had sent them. It cannot have sent more than [`MAX_WINDOW`].
+    inherited: u16,
+    /// Window of its link.
+    read_window: Budget,
+    /// Whether it is among those that wait until a message can be read.
+    is_postponed: bool,
+}
+
+/// Deliveries of all sessions in one term.
+#[derive(Debug, Default)]
+pub(super) struct Deliveries {
+    /// Sessions with an attached holder.
+    sessions: HashMap<SessionId, Outgoing>,
+    /// By link: counts the messages that were read from the disk and that the link has not taken. Without it a node that
+    /// attaches would have a megabyte read for each of its sessions at once.
+    read_windows: HashMap<LinkId, Budget>,
+    /// Sessions that wait until a message can be read, in the order in which they began to.
+    postponed: VecDeque<SessionId>,
+    /// What was sent to the sessions, over all their connections.
+    sent: SentMessages,
+    /// Sequence numbers to be committed as acknowledged or expired, by client id and owner epoch.
+    acknowledged: HashMap<(Box<str>, OwnerEpoch), Vec<InboxSeq>>,
+    /// Shard time in milliseconds, for message expiry.
+    now: u64,
+    /// Messages that were found expired since [`take_expired`](Self::take_expired).
+    expired: u64,
+}
+
+/// A frame for a link.
+pub(super) type Output = (LinkId, FromShard);
+
+impl Deliveries {
+    /// Begins a term.
+    pub(super) fn new(state: &ShardState) -> Self {
+        Self { sent: SentMessages::new(state), ..Self::default() }
+    }
+
+    /// Returns what was sent in this term.
+    pub(super) fn sent(&self) -> &SentMessages {
+        &self.sent
+    }
+
+    /// Sets shard time, in milliseconds.
+    pub(super) fn advance(&mut self, now: u64) {
+        self.now = now;
+    }
+
+    /// Starts deliveries to a holder. The returned frames are its first deliveries, or `Lost` if it no longer holds
+    /// the session.
+    pub(super) fn open(
+        &mut self,
+        link: LinkId,
+        held: HeldSession,
+        state: &ShardState,
+        bodies: &impl ReadBody,
+    ) -> Vec<Output> {
+        let Some((id, session)) = state.session_of(&held.client) else {
+            return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
+        };
+        if session.profile.owner != held.owner || session.profile.holder.is_none() {
+            return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
+        }
+        let known = self.sessions.get(&id).is_some_and(|known| known.link == link && known.owner == held.owner);
+        if !known {
+            self.sessions.insert(
+                id,
+                Outgoing {
+                    link,
+                    client: held.client,
+                    owner: held.owner,
+                    window: usize::from(held.window.clamp(1, MAX_WINDOW)),
+                    next: session.inbox.head(),
+                    unacknowledged: BTreeMap::new(),
+                    bytes: 0,
+                    inherited: 0,
+                    read_window: self.read_windows.entry(link).or_insert_with(window).clone(),
+                    is_postponed: false,
+                },
+            );
+        }
+        self.pump(id, state, bodies)
+    }
+
+    /// Stops deliveries to this owner and to older ones. Their acknowledgements that are not committed are dropped.
+    pub(super) fn close(&mut self, id: SessionId, client: &str, owner: OwnerEpoch) {
+        if self.sessions.get(&id).is_some_and(|outgoing| outgoing.owner <= owner) {
+            self.sessions.remove(&id);
+        }
+        self.acknowledged.remove(&(client.into(), owner));
+    }
+
+    /// Sends nothing more to an owner whose connection has ended, before that is committed: it would count as sent.
+    pub(super) fn stop(&mut self, client: &str, owner: OwnerEpoch, state: &ShardState) {
+        let outgoing = state.session_of(client).and_then(|(id, _)| self.sessions.get_mut(&id));
+        if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.owner == owner) {
+            outgoing.window = 0;
+        }
+    }
+
+    /// Stops all deliveries over a link that has ended.
+    pub(super) fn drop_link(&mut self, link: LinkId) {
+        self.sessions.retain(|_, outgoing| outgoing.link != link);
+        self.read_windows.remove(&link);
+    }
+
+    /// Returns whether sessions wait for [`resume`](Self::resume).
+    pub(super) fn has_postponed(&self) -> bool {
+        !self.postponed.is_empty()
+    }
+
+    /// Returns deliveries of the sessions whose next message could not be read, as far as that is possible now.
+    pub(super) fn resume(&mut self, state: &ShardState, bodies: &impl ReadBody) -> Vec<Output> {
+        let mut output = Vec::new();
+        for id in std::mem::take(&mut self.postponed) {
+            if let Some(outgoing) = self.sessions.get_mut(&id) {
+                outgoing.is_postponed = false;
+                output.extend(self.pump(id, state, bodies));
+            }
+        }
+        output
+    }
+
+    /// Takes in acknowledgements and returns the deliveries for which there is room now.
+    pub(super) fn acknowledge(
+        &mut self,
+        client: Box<str>,
+        owner: OwnerEpoch,
+        sequences: Vec<InboxSeq>,
+        state: &ShardState,
+        bodies: &impl ReadBody,
+    ) -> Vec<Output> {
+        let id = state.session_of(&client).map(|(id, _)| id);
+        if let Some(outgoing) = id.and_then(|id| self.sessions.get_mut(&id)).filter(|known| known.owner == owner) {
+            for sequence in &sequences {
+                outgoing.bytes -= outgoing.unacknowledged.remove(sequence).unwrap_or_default();
+            }
+        }
+        self.acknowledged.entry((client, owner)).or_default().extend(sequences);
+        id.map(|id| self.pump(id, state, bodies)).unwrap_or_default()
+    }
+
+    /// Returns whether acknowledgements wait to be committed.
+    pub(super) fn has_acknowledged(&self) -> bool {
+        !self.acknowledged.is_empty()
+    }
+
+    /// Takes the acknowledgements to commit: client id, owner epoch, and inclusive ranges of sequence numbers.
+    pub(super) fn take_acknowledged(
+        &mut self,
+    ) -> impl Iterator<Item = (Box<str>, OwnerEpoch, Vec<(InboxSeq, InboxSeq)>)> + use<> {
+        std::mem::take(&mut self.acknowledged).into_iter().map(|((client, owner), mut sequences)| {
+            sequences.sort_unstable();
+            (client, owner, ranges(&sequences))
+        })
+    }
+
+    /// Returns the number of messages that have expired since the last call.
+    pub(super) fn take_expired(&mut self) -> u64 {
+        std::mem::take(&mut self.expired)
+    }
+
+    /// Returns the link and the owner epoch to which deliveries of the session go; `None` if no holder is attached.
+    pub(super) fn link_of(&self, id: SessionId) -> Option<(LinkId, OwnerEpoch)> {
+        self.sessions.get(&id).map(|outgoing| (outgoing.link, outgoing.owner))
+    }
+
+    /// Returns the deliveries that the window allows now.
+    pub(super) fn pump(&mut self, id: SessionId, state: &ShardState, bodies: &impl ReadBody) -> Vec<Output> {
+        let (Some(outgoing), Some(session)) = (self.sessions.get_mut(&id), state.session(id)) else {
+            return Vec::new();
+        };
+        if session.profile.owner != outgoing.owner {
+            return Vec::new();
+        }
+        let (mut items, mut expired) = (Vec::new(), Vec::new());
+        let bodies = &Within { window: &outgoing.read_window, bodies };
+        for (sequence, slot) in session.inbox.from(outgoing.next) {
+            let oldest = outgoing.unacknowledged.first_key_value().map_or(sequence, |(oldest, _)| *oldest);
+            // Packet ids repeat after `PACKET_IDS` sequence numbers: the id of an unacknowledged delivery must not be used
+            // again.
+            if outgoing.unacknowledged.len() >= outgoing.window
+                || outgoing.bytes >= MAX_UNACKNOWLEDGED_BYTES
+                || sequence.since(oldest) >= PACKET_IDS
+            {
+                break;
+            }
+            outgoing.next = sequence.next();
+            let sent = self.sent.before(id, session, sequence, slot);
+            let is_inherited = sent.may_hold_packet_id(slot) && outgoing.inherited < MAX_WINDOW;
+            match item(sequence, slot, if is_inherited { Sent::Yes } else { sent }, self.now, state, bodies) {
+                Ok(Some(item)) => {
+                    outgoing.inherited += u16::from(is_inherited);
+                    let size = item.body.as_ref().map_or(0, Bytes::len);
+                    outgoing.unacknowledged.insert(sequence, size);
+                    outgoing.bytes += size;
+                    items.push(item);
+                }
+                // The message expired.
+                Ok(None) => expired.push(sequence),
+                // The link has no room, or the body's row is not readable yet.
+                Err(()) => {
+                    outgoing.next = sequence;
+                    if !outgoing.is_postponed {
+                        outgoing.is_postponed = true;
+                        self.postponed.push_back(id);
+                    }
+                    break;
+                }
+            }
+        }
+        self.expired += expired.len() as u64;
+        if !expired.is_empty() {
+            self.acknowledged.entry((outgoing.client.clone(), outgoing.owner)).or_default().extend(expired);
+        }
+        if items.is_empty() {
+            return Vec::new();
+        }
+        self.sent.note(id, outgoing.next, state);
+        let deliver = FromShard::Deliver { client: outgoing.client.clone(), owner: outgoing.owner, items };
+        vec![(outgoing.link, deliver)]
+    }
+}
+
+/// Merges sorted numbers into inclusive ranges.
+fn ranges(sorted: &[InboxSeq]) -> Vec<(InboxSeq, InboxSeq)> {
+    let mut ranges: Vec<(InboxSeq, InboxSeq)> = Vec::new();
+    for number in sorted {
+        match ranges.last_mut() {
+            Some((_, high)) if *number <= high.next() => *high = *number,
+            _ => ranges.push((*number, *number)),
+        }
+    }
+    ranges
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,227 @@
+//! Deliveries to one session, step by step.
+
+use covey_codec::QoS;
+use covey_core::shard::{
+    Body, Claim, Enqueue, Entry, Limits, Operation, Options, Outcome, Publication, SenderSeq, Subscription,
+    WantRetained,
+};
+use covey_types::{ConnectionId, NodeEpoch, NodeId};
+
+use super::*;
+use crate::shard::wire::Item;
+
+/// All messages are in memory.
+struct NoRows;
+
+impl ReadBody for NoRows {
+    fn body(&self, _id: u64) -> Option<Body> {
+        None
+    }
+}
+
+/// Each message is on the disk and has 3 MiB.
+struct LargeRows;
+
+impl ReadBody for LargeRows {
+    fn body(&self, _id: u64) -> Option<Body> {
+        Some(Body { topic: "a".into(), arrived: 0, expiry: None, data: vec![0; 3 << 20].into() })
+    }
+}
+
+/// A shard with one session, and the deliveries of its leader.
+struct World {
+    state: ShardState,
+    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    deliveries: Deliveries,
+    owner: OwnerEpoch,
+    connections: u64,
+    published: u64,
+    /// QoS of the messages that are published.
+    qos: QoS,
+}
+
+impl World {
+    /// Returns a session that is subscribed and connected with this window.
+    fn new(window: u16) -> Self {
+        let state = ShardState::default();
+        let deliveries = Deliveries::new(&state);
+        let mut world = Self {
+            state,
+            rows: BTreeMap::new(),
+            deliveries,
+            owner: OwnerEpoch::FIRST,
+            connections: 0,
+            published: 0,
+            qos: QoS::AtLeastOnce,
+        };
+        assert_eq!(world.connect(window), []);
+        let options = Options { qos: QoS::ExactlyOnce, no_local: false, retain_as_published: false, identifier: None };
+        let subscriptions = vec![Subscription { filter: "a".into(), options, retained: WantRetained::Never }];
+        let owner = world.owner;
+        world.apply(Operation::Subscribe { client: "c".into(), owner, subscriptions });
+        world
+    }
+
+    fn apply(&mut self, operation: Operation) -> Outcome {
+        self.state.apply(Entry { time: 0, operations: vec![operation] }, &mut self.rows).remove(0)
+    }
+
+    /// Connects the client again and returns what it is sent at once.
+    fn connect(&mut self, window: u16) -> Vec<Item> {
+        self.connections += 1;
+        let claim = Claim {
+            client: "c".into(),
+            principal: "p".into(),
+            node: NodeId::new(1),
+            epoch: NodeEpoch::FIRST,
+            connection: ConnectionId::new(self.connections),
+            clean_start: false,
+            expiry: 60,
+            will: None,
+            limits: Limits { messages: 100_000, bytes: 1 << 30, subscriptions: 1 },
+        };
+        let Outcome::Claimed(claimed) = self.apply(Operation::Claim(claim)) else { panic!("it is not claimed") };
+        self.owner = claimed.owner;
+        let held = HeldSession { client: "c".into(), owner: self.owner, window };
+        items(self.deliveries.open(1, held, &self.state, &NoRows))
+    }
+
+    /// Publishes messages and returns what is sent.
+    fn publish(&mut self, count: u64, expiry: Option<u32>) -> Vec<Item> {
+        for _ in 0..count {
+            self.published += 1;
+            let (node, number) = (NodeId::new(2), self.published);
+            let sender = SenderSeq { node, epoch: NodeEpoch::FIRST, number, floor: number };
+            let publication = Publication {
+                topic: "a".into(),
+                qos: self.qos,
+                retain: false,
+                publisher: None,
+                expiry,
+                retained_index: None,
+                once: None,
+                body: Bytes::from_static(b"body"),
+            };
+            self.apply(Operation::Enqueue(Enqueue { sender, publication }));
+        }
+        let (id, _) = self.state.session_of("c").unwrap();
+        items(self.deliveries.pump(id, &self.state, &NoRows))
+    }
+
+    /// Acknowledges messages and returns what is sent then.
+    fn acknowledge(&mut self, sent: &[Item]) -> Vec<Item> {
+        let sequences = sent.iter().map(|item| item.sequence).collect();
+        items(self.deliveries.acknowledge("c".into(), self.owner, sequences, &self.state, &NoRows))
+    }
+}
+
+fn items(output: Vec<Output>) -> Vec<Item> {
+    let of_frame = |frame| match frame {
+        FromShard::Deliver { items, .. } => items,
+        other => panic!("{other:?}"),
+    };
+    output.into_iter().flat_map(|(_, frame)| of_frame(frame)).collect()
+}
+
+/// Returns sequence number and DUP flag of each message.
+fn flags(sent: &[Item]) -> Vec<(u64, bool)> {
+    sent.iter().map(|item| (item.sequence.get(), item.dup)).collect()
+}
+
+#[test]
+fn dup_is_set_on_what_an_earlier_connection_was_sent_4_3_2_2() {
+    let mut world = World::new(2);
+    assert_eq!(flags(&world.publish(4, None)), [(0, false), (1, false)]);
+    assert_eq!(flags(&world.connect(3)), [(0, true), (1, true), (2, false)]);
+    assert_eq!(flags(&world.connect(9)), [(0, true), (1, true), (2, true), (3, false)]);
+    // A new leader does not know which of the older messages were sent.
+    world.deliveries = Deliveries::new(&world.state);
+    assert_eq!(world.publish(1, None), []);
+    assert_eq!(flags(&world.connect(9)), [(0, true), (1, true), (2, true), (3, true), (4, false)]);
+    world.deliveries.stop("c", world.owner, &world.state);
+    assert_eq!(world.publish(1, None), []);
+    assert_eq!(flags(&world.connect(9))[4..], [(4, true), (5, false)]);
+}
+
+#[test]
+fn what_was_sent_is_sent_again_also_if_it_has_expired_4_4_0_1() {
+    let mut world = World::new(1);
+    let first = world.publish(2, Some(10));
+    assert_eq!((first.len(), first[0].expiry), (1, Some(10)));
+    world.deliveries.advance(11_000);
+    assert_eq!(world.connect(9), [Item { dup: true, expiry: Some(0), ..first[0].clone() }]);
+    assert_eq!(world.deliveries.take_expired(), 1, "the other one was not sent");
+    world.deliveries = Deliveries::new(&world.state);
+    world.deliveries.advance(11_000);
+    assert_eq!(world.connect(9), [], "a new leader does not know that it was sent");
+}
+
+#[test]
+fn a_new_leader_completes_the_expired_qos_2_deliveries_that_may_have_begun_4_3_3_7() {
+    let mut world = World { qos: QoS::ExactlyOnce, ..World::new(MAX_WINDOW) };
+    let begun = world.publish(200, Some(10));
+    world.deliveries = Deliveries::new(&world.state);
+    world.deliveries.advance(11_000);
+    let again: Vec<_> = begun.into_iter().map(|item| Item { dup: true, expiry: Some(0), ..item }).collect();
+    assert_eq!(world.connect(MAX_WINDOW), again);
+    assert_eq!(world.acknowledge(&again), []);
+    assert_eq!(world.deliveries.take_expired(), 72, "these were behind the window");
+}
+
+#[test]
+fn a_packet_id_of_a_durable_session_is_not_used_again_before_it_is_acknowledged_2_2_1_4() {
+    let mut world = World::new(100);
+    let kept = world.publish(1, None);
+    let mut last = 0;
+    while last + 1 < PACKET_IDS {
+        let sent = world.publish(99, None);
+        last = sent.last().unwrap().sequence.get();
+        assert_eq!(world.acknowledge(&sent), []);
+    }
+    assert_eq!(last + 1, PACKET_IDS, "the next one has the packet id of the first");
+    assert_eq!(world.publish(1, None), []);
+    assert_eq!(world.acknowledge(&kept)[0].sequence.get(), PACKET_IDS);
+}
+
+#[test]
+fn only_the_deliveries_to_the_owner_that_has_lost_its_session_end() {
+    let mut world = World::new(9);
+    world.publish(1, None);
+    let (id, former) = (world.state.session_of("c").unwrap().0, world.owner);
+    world.connect(9);
+    world.deliveries.close(id, "c", former);
+    assert!(world.deliveries.link_of(id).is_some(), "a later connection has it");
+    world.deliveries.close(id, "c", world.owner);
+    assert!(world.deliveries.link_of(id).is_none());
+}
+
+#[test]
+fn no_more_is_read_from_the_disk_than_the_link_takes() {
+    let mut world = World::new(9);
+    world.publish(4, None);
+    world.state = ShardState::restore(world.rows.clone()).unwrap();
+    assert_eq!(world.connect(9), [], "the rows are not readable");
+    let mut on_link = items(world.deliveries.resume(&world.state, &LargeRows));
+    for sequence in 0..3 {
+        let sequences = vec![InboxSeq::new(sequence)];
+        on_link.extend(items(world.deliveries.acknowledge(
+            "c".into(),
+            world.owner,
+            sequences,
+            &world.state,
+            &LargeRows,
+        )));
+    }
+    assert_eq!((on_link.len(), world.deliveries.resume(&world.state, &LargeRows).len()), (3, 0));
+    drop(on_link);
+    assert_eq!(flags(&items(world.deliveries.resume(&world.state, &LargeRows))), [(3, true)]);
+    assert!(!world.deliveries.has_postponed());
+}
+
+#[test]
+fn numbers_become_ranges() {
+    let merged = ranges(&[1, 2, 2, 3, 7, 9, 10].map(InboxSeq::new));
+    let merged: Vec<_> = merged.iter().map(|(low, high)| (low.get(), high.get())).collect();
+    assert_eq!(merged, [(1, 3), (7, 7), (9, 10)]);
+    assert_eq!(ranges(&[]), []);
+}

@@ -1,0 +1,46 @@
+//! Bounds of the messages that are on their way to one receiver: a shard, another node or the retained group
+//! (docs/adr/0025-memory-budget.md).
+//!
+//! Each receiver has its own, so that one that is down holds up no message for the others.
+
+use bytes::Bytes;
+use covey_core::shard::Publication;
+use covey_mqtt::budget::Budget;
+
+/// Bytes of a window: as much as a shard's leader has in flight.
+const WINDOW_BYTES: usize = 8 << 20;
+/// Bytes that a waiting frame is charged besides its message.
+const FRAME_BYTES: usize = 256;
+
+/// Reason why a QoS 0 message was not sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dropped {
+    /// There is no link to its receiver.
+    Unreachable,
+    /// The link takes messages more slowly than they come.
+    WindowFull,
+}
+
+/// Returns an empty window.
+pub(crate) fn window() -> Budget {
+    Budget::new(WINDOW_BYTES)
+}
+
+/// Returns the bytes that a message is charged in a window.
+pub(crate) fn size(message: &Publication) -> usize {
+    message.body.len() + message.topic.len() + FRAME_BYTES
+}
+
+/// Returns the body for this many frames of a QoS 0 message. It counts in the window until the last of them is dropped.
+pub(crate) fn charge_qos0(window: &Budget, body: Bytes, frames: usize) -> Bytes {
+    let size = body.len() + frames * FRAME_BYTES;
+    window.attach(body, size)
+}
+
+/// Like [`charge_qos0`], if there is room.
+///
+/// # Errors
+/// Returns [`Dropped::WindowFull`].
+pub(crate) fn admit_qos0(window: &Budget, body: Bytes, frames: usize) -> Result<Bytes, Dropped> {
+    if window.is_exceeded() { Err(Dropped::WindowFull) } else { Ok(charge_qos0(window, body, frames)) }
+}

@@ -1,0 +1,140 @@
+//! Bounds of a node as a whole: its memory, the windows of its receivers, and the sessions of a user.
+
+use std::sync::atomic::Ordering;
+
+use covey_codec::{QoS, ReasonCode};
+use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions};
+use covey_types::{GroupId, ShardId};
+use futures::FutureExt as _;
+
+use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
+
+const ENDED: Ended = Ended { drop_will: true, expiry: None };
+/// Messages of [`large`] that fill a window of 8 MiB.
+const WINDOW: usize = 32;
+
+fn large(topic: &str, qos: QoS) -> Message {
+    Message { qos, ..message(topic, &"x".repeat(256 << 10)) }
+}
+
+/// Returns client ids of a shard.
+fn clients_of(shard: u16, name: &str) -> impl Iterator<Item = String> {
+    let ids = (0..).map(move |number| format!("{name}-{number}"));
+    ids.filter(move |id| crc32c::crc32c(id.as_bytes()) % 8 == u32::from(shard))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_without_a_majority_holds_one_window_however_often_publishers_connect_and_stops_no_other() {
+    let mut cluster = TestCluster::formed(5).await;
+    cluster.settled().await;
+    let voters = |shard| {
+        let group = GroupId::shard(ShardId::new(shard));
+        let leader = (0..5).find(|ordinal| cluster.node(*ordinal).leads(group)).unwrap();
+        let voters = cluster.node(leader).group_status(group).voters;
+        voters.values().map(|member| member.ordinal.get() as usize).collect::<Vec<_>>()
+    };
+    let stopped = voters(0)[..2].to_vec();
+    let sound = (1..8).find(|shard| !stopped.iter().all(|ordinal| voters(*shard).contains(ordinal))).unwrap();
+    let here = (0..5).find(|ordinal| !stopped.contains(ordinal)).unwrap();
+    let mut workers = Vec::new();
+    for (shard, topic) in [(0, "down"), (sound, "up")] {
+        let worker = cluster.admitted(here, &clients_of(shard, "worker").next().unwrap()).await;
+        worker.session.subscribe(vec![filter(topic)]).await;
+        workers.push(worker);
+    }
+    for ordinal in &stopped {
+        cluster.stop(*ordinal).await;
+    }
+    let publisher = clients_of(sound, "publisher").next().unwrap();
+    for _ in 0..2 * WINDOW {
+        let connected = cluster.admitted(here, &publisher).await;
+        assert!(connected.session.publish(large("down", QoS::AtLeastOnce), None).now_or_never().is_none());
+        connected.session.end(ENDED);
+    }
+    let publisher = cluster.admitted(here, &publisher).await;
+    let published = within("the other shard takes a message", publisher.session.publish(message("up", "a"), None));
+    assert_eq!(published.await, Published::Accepted);
+
+    let last = publisher.session.publish(message("down", "last"), None);
+    cluster.start(u32::try_from(stopped[0]).unwrap()).await;
+    assert_eq!(within("the shard is back", last).await, Published::Accepted);
+    let mut before = 0;
+    while let (payload, packet) = receive(&mut workers[0]).await
+        && payload != "last"
+    {
+        workers[0].session.acknowledge(packet);
+        before += 1;
+    }
+    assert_eq!(before, WINDOW);
+}
+
+/// On one thread, no leader and no stream takes anything while the publisher runs.
+#[tokio::test]
+async fn qos_0_messages_beyond_the_window_of_a_shard_or_a_node_are_dropped_and_counted() {
+    let cluster = TestCluster::formed(3).await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    for (topic, expiry) in [("durable", 600), ("transient", 0)] {
+        let subscriber = cluster.connect(1, topic, expiry).await;
+        subscriber.session.subscribe(vec![filter(topic)]).await;
+        for _ in 0..100 {
+            publisher.session.publish(large(topic, QoS::AtMostOnce), None).now_or_never();
+        }
+        assert_eq!(cluster.counts.unrouted.swap(0, Ordering::Relaxed), 100 - WINDOW as u64, "{topic}");
+        subscriber.session.end(ENDED);
+        within("the window is empty", publisher.session.publish(message(topic, "behind them"), None)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_read_nothing_make_a_node_hold_no_more_than_twice_its_budget() {
+    let mut cluster = TestCluster::configured(1, |config| config.mqtt.max_buffered_bytes = 1 << 20).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    for expiry in [0, 600] {
+        let mut subscribers = Vec::new();
+        for number in 0..20 {
+            let topic = format!("{expiry}/{number}");
+            let subscriber = cluster.connect(0, &topic, expiry).await;
+            subscriber.session.subscribe(vec![filter(&topic)]).await;
+            publisher.session.publish(large(&topic, QoS::AtLeastOnce), None).await;
+            until("the subscriber has an event", || !subscriber.events.is_empty()).await;
+            subscribers.push(subscriber);
+        }
+        let held = cluster.node(0).buffered_bytes();
+        assert!((1 << 20..=9 << 18).contains(&held), "{held} bytes");
+        let last = subscribers.last_mut().unwrap().events.recv().await;
+        assert!(matches!(last, Some(Event::Close(Close::MemoryLimit))), "{last:?}");
+        for subscriber in subscribers {
+            subscriber.session.end(ENDED);
+        }
+        until("the memory is released", || cluster.node(0).buffered_bytes() == 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_durable_session_is_refused_above_the_quota_of_its_user_and_on_a_nearly_full_volume() {
+    let mut cluster = TestCluster::configured(1, |config| config.sessions.max_per_user = 16).await;
+    cluster.form().await;
+    let ids: Vec<String> = clients_of(3, "device").take(4).collect();
+    let connect = async |cluster: &TestCluster, request| {
+        cluster.all_serve().await;
+        until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+        cluster.sessions(0).connect(request).await.map(drop)
+    };
+    for (id, expected) in ids.iter().zip([Ok(()), Ok(()), Err(ReasonCode::QuotaExceeded)]) {
+        assert_eq!(connect(&cluster, request(id, 600)).await, expected);
+    }
+    cluster.stop(0).await;
+    cluster.start(0).await;
+    assert_eq!(connect(&cluster, request(&ids[2], 600)).await, Err(ReasonCode::QuotaExceeded));
+    assert_eq!(connect(&cluster, request(&ids[2], 0)).await, Ok(()), "a transient session does not count");
+    assert_eq!(connect(&cluster, request(&ids[0], 600)).await, Ok(()), "a session is resumed");
+    assert_eq!(connect(&cluster, ConnectRequest { principal: "other".into(), ..request(&ids[3], 600) }).await, Ok(()));
+
+    assert_eq!(connect(&cluster, ConnectRequest { clean_start: true, ..request(&ids[0], 0) }).await, Ok(()));
+    cluster.node(0).set_nearly_full(true);
+    assert_eq!(connect(&cluster, request(&ids[2], 600)).await, Err(ReasonCode::QuotaExceeded));
+    cluster.node(0).set_nearly_full(false);
+    assert_eq!(connect(&cluster, request(&ids[2], 600)).await, Ok(()), "a removed session makes room");
+}
