@@ -11,7 +11,7 @@ FROM ${BUILDER} AS files
 RUN mkdir -p /files/var/lib/dpkg/status.d \
     && cp --dereference --parents /lib/*-linux-gnu/libc.so.6 /lib/*-linux-gnu/libm.so.6 /lib/*-linux-gnu/libgcc_s.so.1 \
       /lib*/ld-linux*.so.* /etc/nsswitch.conf /etc/ssl/certs/ca-certificates.crt /files \
-    && cp --recursive --parents /usr/share/zoneinfo /files \
+    && cp --recursive --parents /usr/share/zoneinfo /files && rm -rf /files/usr/share/zoneinfo/right \
     && for package in libc6 libgcc-s1 ca-certificates tzdata; do \
       dpkg-query --status "$package" >"/files/var/lib/dpkg/status.d/$package" || exit 1; done
 
@@ -31,9 +31,12 @@ WORKDIR /source
 COPY . .
 # Downloaded crates and compiled ones are kept from build to build. Caches are not part of a layer, so the binary is copied
 # out of them in the same step.
+# The options of the linker make the binary smaller. Packed relocations need glibc 2.36; only LLD, the linker of Rust for x86-64,
+# folds identical functions.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
-    cargo build --release --locked --package covey --features jemalloc \
+    link=-Wl,-z,pack-relative-relocs && if [ "$(uname -m)" = x86_64 ]; then link=$link,--icf=all; fi \
+    && cargo rustc --release --locked --package covey --bin covey --features jemalloc -- -C link-arg="$link" \
     && mkdir /out \
     && objcopy --only-keep-debug --compress-debug-sections target/release/covey /out/covey.debug \
     && objcopy --strip-all --add-gnu-debuglink=/out/covey.debug target/release/covey /out/covey
