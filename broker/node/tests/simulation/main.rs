@@ -122,7 +122,8 @@ fn the_promises_hold_under_faults() {
     }
     println!("{total:#?}");
     assert!(failed.is_empty(), "seeds {failed:?} failed; COVEY_SEEDS={} replays the first", failed[0]);
-    if seeds.count() >= SEEDS.count() {
+    // A few other seeds may lack a rare fault.
+    if seeds == SEEDS || seeds.count() >= 100 {
         let faults = ["elections", "takeovers", "snapshots received", "lost disks", "disks rolled back"];
         let checks = ["owed messages", "owed wills", "repeated deliveries", "retained copies"];
         for name in faults.into_iter().chain(checks) {
