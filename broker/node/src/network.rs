@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto::{AwaitRouteRequest, Frame, peer_client::PeerClient};
-use covey_raft::{Channels, MAX_MESSAGE, Purpose, RaftGroups};
+use covey_raft::{Channels, Leadership, MAX_MESSAGE, Purpose, RaftGroups};
 use covey_types::{GroupId, NodeId, ShardId};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 
@@ -165,17 +165,27 @@ impl ShardDialer for Network {
     fn dial(&self, shard: ShardId, attempt: usize) -> BoxFuture<'_, Option<Link>> {
         Box::pin(async move {
             let mut leadership = self.raft.leadership(GroupId::shard(shard));
-            leadership.mark_unchanged();
+            let term = leadership.borrow_and_update().term;
             let leader = self.leader_candidate(shard, attempt)?;
             if leader == self.node {
                 return self.local_link(shard);
             }
-            tokio::select! {
-                link = self.remote_link(leader) => link,
+            let Link { to, from } = tokio::select! {
+                link = self.remote_link(leader) => link?,
                 // Connecting to a node that is gone takes a second, and its groups have another leader long before.
-                Ok(()) = leadership.changed() => None,
-            }
+                Ok(()) = leadership.changed() => return None,
+            };
+            // The connection to a node that has fallen silent lasts for seconds.
+            Some(Link { to, from: from.take_until(replaced(leadership, leader, term)).boxed() })
         })
+    }
+}
+
+/// Resolves when another node than `leader` is known to lead a term after `term`; never on a node without a replica of the group.
+async fn replaced(mut leadership: watch::Receiver<Leadership>, leader: NodeId, term: u64) {
+    let is_replaced = |now: &Leadership| now.term > term && now.leader.is_some_and(|now| now != leader);
+    if leadership.wait_for(is_replaced).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 
@@ -187,5 +197,25 @@ impl PeerDialer for Network {
             let from = peer.transient(UnboundedReceiverStream::new(frames)).await.ok()?.into_inner();
             Some(Stream { to, from: from.boxed() })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_link_ends_only_when_another_node_leads_a_later_term() {
+        let [dialled, other] = [1, 2].map(NodeId::new);
+        let ends = |term, leader| {
+            let (_known, leadership) = watch::channel(Leadership { term, leader, ours: false });
+            replaced(leadership, dialled, 5).now_or_never().is_some()
+        };
+        assert!(ends(6, Some(other)));
+        assert!(!ends(5, Some(other)) && !ends(6, None) && !ends(6, Some(dialled)));
+        let without_replica = watch::channel(Leadership::default()).1;
+        assert!(replaced(without_replica, dialled, 0).now_or_never().is_none());
     }
 }
