@@ -121,7 +121,8 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
         wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(end.elapsed()), is_returned).await;
     println!("{} KiB after {:?}", resident(pid)? >> 10, end.elapsed());
     returned?;
-    assert!(p99 <= 2 * calm + latency_slack(time), "p99 was {calm:?} before, and {p99:?} during the attack");
+    let slack = if is_long { Duration::ZERO } else { latency_slack(time) };
+    assert!(p99 <= 2 * calm + slack, "p99 was {calm:?} before, and {p99:?} during the attack");
     assert_eq!(local.pid(0)?, pid, "the broker was restarted");
     local.stop().await
 }
