@@ -186,7 +186,7 @@ impl Parts {
         let budget = Budget::new(usize::try_from(config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
         let registry = Registry::new(filters.clone(), observer.clone(), budget.clone());
         let deliver = registry.clone();
-        let incoming = Incoming::new(filters.clone(), Arc::new(move |message| deliver.deliver(&message)));
+        let incoming = Incoming::new(filters.clone(), Arc::new(move |message| deliver.deliver_from_peer(&message)));
         let lease = Lease::new();
         let router = Arc::new(Router {
             meta: states.meta.clone(),

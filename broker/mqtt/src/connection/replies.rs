@@ -4,6 +4,7 @@
 //! requests, so that PUBACK and PUBREC follow the order of PUBLISH ([MQTT-4.6.0-2], [MQTT-4.6.0-3]) and PUBREL that of
 //! PUBREC ([MQTT-4.6.0-4]). A queue that was never used allocates nothing.
 
+use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::task::{Context, Poll};
 
@@ -55,6 +56,8 @@ pub(super) struct Waiting {
 /// Pending replies of one order.
 #[derive(Debug, Default)]
 struct Queue {
+    /// Replies that were ready when they were pushed. They come before all others.
+    ready: VecDeque<(Reply, usize)>,
     /// Replies with the size of the packet that each answers.
     replies: FuturesOrdered<BoxFuture<'static, (Reply, usize)>>,
     /// Total size of the packets to be answered, in bytes.
@@ -65,9 +68,9 @@ struct Queue {
 /// reading further packets.
 #[derive(Debug, Default)]
 pub(super) struct Replies {
-    publishes: Option<Queue>,
-    exchanges: Option<Queue>,
-    subscriptions: Option<Queue>,
+    publishes: Option<Box<Queue>>,
+    exchanges: Option<Box<Queue>>,
+    subscriptions: Option<Box<Queue>>,
 }
 
 impl Replies {
@@ -81,7 +84,13 @@ impl Replies {
         };
         let queue = queue.get_or_insert_default();
         queue.bytes += bytes;
-        queue.replies.push_back(Box::pin(reply.map(move |reply| (reply, bytes))));
+        let mut reply = Box::pin(reply.map(move |reply| (reply, bytes)));
+        // A publish to transient sessions of this node has its reply at once, and a place among the futures costs more.
+        let is_first = order == Order::Publish && queue.replies.is_empty();
+        match is_first.then(|| reply.as_mut().now_or_never()).flatten() {
+            Some(ready) => queue.ready.push_back(ready),
+            None => queue.replies.push_back(reply),
+        }
     }
 
     /// Returns the publishes that wait for their PUBACK or PUBREC.
@@ -106,7 +115,11 @@ impl Replies {
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Reply> {
         for queue in [&mut self.publishes, &mut self.exchanges, &mut self.subscriptions].into_iter().flatten() {
-            if let Poll::Ready(Some((reply, bytes))) = queue.replies.poll_next_unpin(cx) {
+            let next = queue
+                .ready
+                .pop_front()
+                .map_or_else(|| queue.replies.poll_next_unpin(cx), |ready| Poll::Ready(Some(ready)));
+            if let Poll::Ready(Some((reply, bytes))) = next {
                 queue.bytes -= bytes;
                 return Poll::Ready(reply);
             }
@@ -115,9 +128,9 @@ impl Replies {
     }
 }
 
-fn waiting<const N: usize>(queues: [&Option<Queue>; N]) -> Waiting {
+fn waiting<const N: usize>(queues: [&Option<Box<Queue>>; N]) -> Waiting {
     queues.into_iter().flatten().fold(Waiting::default(), |sum, queue| Waiting {
-        count: sum.count + queue.replies.len(),
+        count: sum.count + queue.ready.len() + queue.replies.len(),
         bytes: sum.bytes + queue.bytes,
     })
 }

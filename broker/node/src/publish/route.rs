@@ -113,7 +113,7 @@ impl Router {
                 pending.peers.push(peer.send(message.clone()));
             }
         }
-        pending.matched += self.sessions.deliver(message);
+        pending.matched += self.sessions.deliver(&name, message);
         Ok(pending)
     }
 

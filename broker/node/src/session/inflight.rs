@@ -95,8 +95,8 @@ pub(crate) struct Full;
 pub(crate) struct Queue {
     /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`].
     window: usize,
-    /// Messages that were not sent yet, oldest first.
-    waiting: VecDeque<Delivery>,
+    /// Messages that were not sent yet, oldest first. Boxed, since the queue keeps its capacity.
+    waiting: VecDeque<Box<Delivery>>,
     /// Bytes of the messages in `waiting`.
     bytes: usize,
     /// Bytes of each unacknowledged delivery.
@@ -124,7 +124,7 @@ impl Queue {
     ///
     /// # Errors
     /// Returns [`Full`] if the message does not fit.
-    pub(crate) fn push(&mut self, delivery: Delivery) -> Result<(), Full> {
+    pub(crate) fn push(&mut self, delivery: Box<Delivery>) -> Result<(), Full> {
         let size = message::size(&delivery.message);
         if self.waiting.len() >= QUEUE_MESSAGES || (self.bytes + size > QUEUE_BYTES && !self.waiting.is_empty()) {
             return Err(Full);
@@ -146,7 +146,7 @@ impl Queue {
                 self.unacknowledged.insert(packet, size);
                 self.unacknowledged_bytes += size;
             }
-            events.push(Event::Deliver(Box::new(delivery)));
+            events.push(Event::Deliver(delivery));
         }
         events
     }
@@ -203,8 +203,8 @@ pub(super) mod tests {
         }
     }
 
-    fn waiting() -> Delivery {
-        Delivery::new(message(), vec![])
+    fn waiting() -> Box<Delivery> {
+        Box::new(Delivery::new(message(), vec![]))
     }
 
     pub(in crate::session) fn item(sequence: u64) -> Item {
@@ -275,7 +275,7 @@ pub(super) mod tests {
         large.properties.user_properties = vec![(text.clone(), text); 2];
         let mut transient = Queue::new(MAX_WINDOW);
         let mut sent = 0;
-        while transient.push(Delivery::new(large.clone(), vec![])).is_ok() {
+        while transient.push(Box::new(Delivery::new(large.clone(), vec![]))).is_ok() {
             sent += transient.pump().len();
         }
         assert_eq!((sent, transient.waiting.len()), (6, 5), "1 MiB of unacknowledged messages, and 1 MiB that waits");

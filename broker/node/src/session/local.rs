@@ -117,9 +117,9 @@ impl LocalSession {
     }
 
     /// Sends a QoS 0 message if there is room; returns whether there was.
-    pub(super) fn send_qos0(&self, mut delivery: Delivery) -> bool {
+    pub(super) fn send_qos0(&self, mut delivery: Box<Delivery>) -> bool {
         delivery.room = self.backlog.admit_qos0(message::size(&delivery.message));
-        delivery.room.is_some() && self.offer(Event::Deliver(Box::new(delivery)), RESERVED_SLOTS)
+        delivery.room.is_some() && self.offer(Event::Deliver(delivery), RESERVED_SLOTS)
     }
 
     /// Asks the connection for its subscriptions. Like QoS 0 messages, the question takes no reserved slot.
@@ -130,14 +130,14 @@ impl LocalSession {
     }
 
     /// Queues a QoS 1 or 2 delivery for a transient session; a full queue closes the session (0x97).
-    pub(super) fn queue(&self, delivery: Delivery) {
+    pub(super) fn queue(&self, delivery: Box<Delivery>) {
         if let SessionState::Transient(session) = &mut *self.state.lock() {
             self.push(session, delivery);
         }
     }
 
     /// Queues a delivery for the transient session, which is that of the locked state.
-    pub(super) fn push(&self, session: &mut TransientSession, mut delivery: Delivery) {
+    pub(super) fn push(&self, session: &mut TransientSession, mut delivery: Box<Delivery>) {
         if !self.admit(&mut delivery) {
             return;
         }

@@ -130,24 +130,28 @@ impl Registry {
     }
 
     /// Sends a QoS 0 message if there is room, else counts it as dropped.
-    fn send_qos0(&self, session: &LocalSession, delivery: Delivery) {
+    fn send_qos0(&self, session: &LocalSession, delivery: Box<Delivery>) {
         if !session.send_qos0(delivery) {
             self.observer.dropped_slow();
         }
     }
 
-    /// Delivers a message to the matching transient sessions and returns their number.
-    pub(crate) fn deliver(&self, message: &Publication) -> u32 {
+    /// Delivers a message of another node to the matching transient sessions and returns their number.
+    pub(crate) fn deliver_from_peer(&self, message: &Publication) -> u32 {
+        message.topic.parse().map_or(0, |name| self.deliver(&name, message))
+    }
+
+    /// Delivers a message with this topic name to the matching transient sessions and returns their number.
+    pub(crate) fn deliver(&self, name: &Name, message: &Publication) -> u32 {
         if message.once.as_ref().is_some_and(|once| self.seen.lock().is_repeated(once)) {
             return 1;
         }
-        let Ok(name) = message.topic.parse::<Name>() else { return 0 };
         let own = {
             let sessions = self.sessions.lock();
             let publisher = message.publisher.as_ref().and_then(|client| sessions.clients.get(client));
             publisher.map(|session| session.connection)
         };
-        let matches = self.filters.matches(&name, |connection| own == Some(connection));
+        let matches = self.filters.matches(name, |connection| own == Some(connection));
         if matches.is_empty() {
             return 0;
         }
@@ -162,7 +166,7 @@ impl Registry {
             if let Some(session) = session {
                 matched += 1;
                 if let Some(index) = message.retained_index {
-                    session.note_live_copy(&name, index);
+                    session.note_live_copy(name, index);
                 }
                 if let Some(decoded) = &decoded {
                     self.deliver_to(&session, decoded.clone(), found);
@@ -175,7 +179,7 @@ impl Registry {
     fn deliver_to(&self, session: &LocalSession, message: Message, matched: Match) {
         let qos = matched.qos.min(message.qos);
         let retain = matched.retain_as_published && message.retain;
-        let delivery = Delivery::new(Message { qos, retain, ..message }, matched.identifiers);
+        let delivery = Box::new(Delivery::new(Message { qos, retain, ..message }, matched.identifiers));
         if qos == QoS::AtMostOnce {
             self.send_qos0(session, delivery);
         } else {
@@ -200,7 +204,7 @@ impl DeliverySink for Registry {
                 let session = self.find(&client, owner)?;
                 let mut message = message::decode(&body, QoS::AtMostOnce, retain, expiry)?;
                 message::charge(&mut message, &self.budget);
-                self.send_qos0(&session, Delivery::new(message, identifiers));
+                self.send_qos0(&session, Box::new(Delivery::new(message, identifiers)));
                 None
             }
             FromShard::Lost { client, owner } => {

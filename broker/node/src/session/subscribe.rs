@@ -150,10 +150,10 @@ impl NodeSession {
 }
 
 /// Returns the delivery of a retained message to a transient subscription; `None` if it cannot be decoded.
-fn retained_delivery(found: &Publication, wanted: &Subscription) -> Option<Delivery> {
+fn retained_delivery(found: &Publication, wanted: &Subscription) -> Option<Box<Delivery>> {
     let qos = found.qos.min(wanted.qos);
     let message = message::decode(&found.body, qos, true, found.expiry)?;
-    Some(Delivery::new(message, wanted.identifier.into_iter().collect()))
+    Some(Box::new(Delivery::new(message, wanted.identifier.into_iter().collect())))
 }
 
 fn to_shard(wanted: &Subscription) -> shard::Subscription {

@@ -248,7 +248,7 @@ impl TransientSession {
     ///
     /// # Errors
     /// Returns [`Full`] if the queue has no room: the session must be closed with 0x97.
-    pub(crate) fn push(&mut self, delivery: Delivery) -> Result<Vec<Event>, Full> {
+    pub(crate) fn push(&mut self, delivery: Box<Delivery>) -> Result<Vec<Event>, Full> {
         self.queue.push(delivery)?;
         Ok(self.queue.pump())
     }
@@ -381,7 +381,7 @@ mod tests {
         )
         .unwrap();
         for _ in 0..10 {
-            session.push(Delivery::new(message.clone(), vec![])).unwrap();
+            session.push(Box::new(Delivery::new(message.clone(), vec![]))).unwrap();
         }
         assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Wait, "the window is 10");
         assert!(session.acknowledge(&[PacketId::new(2).unwrap()]).is_empty());
