@@ -1,4 +1,4 @@
-//! What a connection does about the memory of its node: it charges its buffers, pauses, or ends.
+//! A connection charges its buffers to the node's budget, and pauses or ends when the budget is exceeded.
 //!
 //! A connection is *behind* while more than [`ALLOWANCE`] waits for its client: messages that the client has not read or has no
 //! room for, or a packet that it has not finished. Publishes that wait for the cluster only pause it, since they are not the

@@ -136,7 +136,7 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     pub(super) pace: Option<Box<Pace>>,
     /// Time since which too many publishes are unacknowledged and none has been acknowledged; `None` if there are not.
     pub(super) stalled: Option<Instant>,
-    /// Whether a publish was neither taken nor refused, for lack of room. Later ones must not overtake its repetition.
+    /// True once a publish got no answer for lack of room. Later ones are not taken, so the client resends all in order.
     pub(super) is_out_of_room: bool,
     /// Whether the client accepts reason strings ([MQTT-3.1.2-29]).
     pub(super) wants_reasons: bool,

@@ -79,7 +79,7 @@ struct Count {
     unreached: BTreeMap<NodeId, Duration>,
     /// Boot-time clock at the node's last renewal, granted or not.
     renewed: Duration,
-    /// Whether the epoch was found overdue. It gets no lease from then on.
+    /// True once the epoch has had no lease for too long. The grantor then refuses its renewals.
     is_ending: bool,
     /// Boot-time clock at which its end was last proposed.
     end_proposed: Option<Duration>,

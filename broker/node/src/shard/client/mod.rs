@@ -51,7 +51,7 @@ pub(crate) struct ShardClient {
     node: NodeId,
     /// Which frames all members read.
     format_level: FormatLevel,
-    /// What is sent, or waits for an answer.
+    /// The link, and the operations that wait for an answer.
     state: Mutex<State>,
     /// Counts the messages without an outcome.
     window: Budget,
@@ -59,7 +59,7 @@ pub(crate) struct ShardClient {
     qos0_window: Budget,
 }
 
-/// What is lost with the epoch, except `call`.
+/// State of one epoch. A new epoch resets all fields except `call`.
 #[derive(Debug, Default)]
 struct State {
     /// Epoch under which the client sends; `None` between epochs, when nothing is sent.
@@ -95,7 +95,7 @@ struct Call {
     answer: oneshot::Sender<Outcome>,
     /// Not sent to a leader that attaches after this time; `None` for no limit.
     until: Option<Instant>,
-    /// Whether a leader may have got it.
+    /// True once the operation was written to a link.
     is_sent: bool,
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct StoredBodies {
     pub(crate) group: GroupId,
     /// Its rows.
     pub(crate) rows: RowReader,
-    /// Called if a row is damaged. Its session would wait for ever, and another replica can deliver it.
+    /// Ends the broker if a row is damaged, so that another replica delivers the message.
     pub(crate) fatal: Fatal,
 }
 
@@ -49,7 +49,7 @@ impl<R: ReadBody> ReadBody for Within<'_, R> {
 }
 
 /// Returns the delivery for a slot; `None` if the message has expired, an error if its body cannot be read at present.
-/// What was sent before is sent again also if it has expired since ([MQTT-4.3.3-7]).
+/// A message that was sent before is sent again, even if it has expired since ([MQTT-4.3.3-7]).
 pub(super) fn item(
     sequence: InboxSeq,
     slot: &Slot,
