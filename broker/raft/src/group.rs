@@ -2,21 +2,21 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
 use covey_supervise::Supervisor;
 use covey_types::{GroupId, NodeId};
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
-use openraft::{ReadPolicy, ServerState, SnapshotPolicy};
+use openraft::{ReadPolicy, SnapshotPolicy};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::driver::{Driver, Progress};
 use super::failover::Heard;
+use super::leadership::Watcher;
 use super::log_store::LogStore;
 use super::network::client::Factory;
 use super::network::rate::Rate;
@@ -151,16 +151,18 @@ impl Group {
         let (supervisor, never) = (&parts.supervisor, CancellationToken::new());
         let propose = propose_in_order(raft.clone(), queue);
         parts.tracker.spawn(supervisor.clone().ending("proposals", never.clone(), propose));
-        let watch = watch_leadership(
-            id,
-            raft.clone(),
-            Arc::clone(&progress),
-            resigned.subscribe(),
-            leadership_sender,
-            Arc::clone(&parts.context),
-        );
-        parts.tracker.spawn(supervisor.clone().ending("leadership", never, watch));
-        let heard = Arc::new(Heard::new(Duration::from_millis(parts.config.election_timeout_max)));
+        let election_max = Duration::from_millis(parts.config.election_timeout_max);
+        let watcher = Watcher {
+            group: id,
+            raft: raft.clone(),
+            applied_leader: progress.leader.subscribe(),
+            resigned: resigned.subscribe(),
+            leadership: leadership_sender,
+            election_max,
+            context: Arc::clone(&parts.context),
+        };
+        parts.tracker.spawn(supervisor.clone().ending("leadership", never, watcher.run()));
+        let heard = Arc::new(Heard::new(election_max));
         Ok(Self { id, raft, store, snapshots, progress, leadership, resigned, heard, serves_reads, proposals })
     }
 
@@ -228,48 +230,5 @@ async fn propose_in_order(raft: Raft, mut queue: mpsc::UnboundedReceiver<Proposa
             // Queued commands were never submitted, but for their callers their fate is unknown.
             return;
         }
-    }
-}
-
-/// Publishes the leader, and calls `fatal` if the engine ends by itself.
-async fn watch_leadership(
-    group: GroupId,
-    raft: Raft,
-    progress: Arc<Progress>,
-    mut resigned: watch::Receiver<Option<u64>>,
-    sender: watch::Sender<Leadership>,
-    shared: Arc<NodeContext>,
-) {
-    let mut server = raft.server_metrics();
-    let mut applied_leader = progress.leader.subscribe();
-    loop {
-        let current = {
-            let server = server.borrow_watched();
-            let leader_id = server.vote.leader_id;
-            // An applied entry of this leader in this term: its state machine has everything before it.
-            let ready = server.state == ServerState::Leader && *applied_leader.borrow_and_update() == Some(leader_id);
-            Leadership {
-                term: leader_id.term,
-                leader: server.current_leader,
-                ours: ready && *resigned.borrow_and_update() != Some(leader_id.term),
-            }
-        };
-        sender.send_if_modified(|last| std::mem::replace(last, current) != current);
-        let alive = tokio::select! {
-            changed = server.changed() => changed.is_ok(),
-            changed = applied_leader.changed() => changed.is_ok(),
-            changed = resigned.changed() => changed.is_ok(),
-            () = shared.stop.cancelled() => false,
-        };
-        if !alive {
-            break;
-        }
-    }
-    sender.send_modify(|last| *last = Leadership { term: last.term, leader: None, ours: false });
-    if !shared.stopping.load(Ordering::Relaxed) && !shared.stop.is_cancelled() {
-        let state = raft.metrics().borrow_watched().running_state.clone();
-        let reason = state.err().map_or_else(|| "the Raft engine ended".to_owned(), |error| chain(&error));
-        tracing::error!(%group, reason, "a group cannot continue; the process ends");
-        (shared.fatal)(group, &reason);
     }
 }

@@ -19,6 +19,7 @@ mod failover;
 #[cfg(test)]
 mod format;
 mod group;
+mod leadership;
 mod log_store;
 mod membership;
 mod network;

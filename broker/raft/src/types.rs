@@ -225,7 +225,8 @@ pub struct Leadership {
     pub term: u64,
     /// Leader of the term, if known.
     pub leader: Option<NodeId>,
-    /// This node leads, has applied everything that earlier leaders committed, and accepts commands.
+    /// This node leads, has applied everything that earlier leaders committed, and accepts commands. It turns false, within the
+    /// same term, when no majority has answered for four election timeouts, and true again when one answers.
     pub ours: bool,
 }
 

@@ -20,8 +20,8 @@ impl Membership {
         let Some(cluster) = self.identity.cluster() else { return refuse("is in no cluster yet") };
         let leadership = *self.node.raft.leadership(GroupId::META).borrow();
         if !leadership.ours {
-            let ask =
-                leadership.leader.and_then(|leader| self.node.meta.state.read().member(leader).map(|m| m.ordinal));
+            let leader = leadership.leader.filter(|leader| *leader != self.node.id());
+            let ask = leader.and_then(|leader| self.node.meta.state.read().member(leader).map(|m| m.ordinal));
             let refused =
                 if ask.is_some() { "does not lead the meta group" } else { "is not in touch with a majority" };
             return proto::JoinReply { ask: ask.map(Ordinal::get), ..refuse(refused) };

@@ -37,13 +37,27 @@ async fn nodes_that_were_removed_from_a_shard_find_its_next_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_without_a_majority_is_unreachable() {
-    let mut cluster = TestCluster::formed(5).await;
+    lose_two_voters(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_whose_leader_is_left_without_a_majority_is_unreachable() {
+    lose_two_voters(true).await;
+}
+
+/// Stops two of the three voters of a shard, and starts one of them again.
+async fn lose_two_voters(is_leader_left: bool) {
+    // A second shard with these voters would be reported too.
+    let mut cluster = TestCluster::configured(5, |config| config.cluster.shards = 1).await;
+    cluster.form().await;
+    cluster.all_serve().await;
     cluster.settled().await;
     assert!((0..5).all(|ordinal| cluster.node(ordinal).unreachable_shards() == 0));
     let shard = GroupId::shard(ShardId::new(0));
     let leader = (0..5).find(|ordinal| cluster.node(*ordinal).leads(shard)).unwrap();
     let voters = cluster.node(leader).group_status(shard).voters;
     let mut voters: Vec<usize> = voters.values().map(|member| member.ordinal.get() as usize).collect();
+    voters.sort_by_key(|ordinal| (*ordinal == leader) == is_leader_left);
     voters.truncate(2);
     for ordinal in &voters {
         cluster.stop(*ordinal).await;
@@ -53,6 +67,7 @@ async fn a_shard_without_a_majority_is_unreachable() {
     let unreachable = |ordinal: &usize| cluster.node(*ordinal).unreachable_shards() > 0;
     until("the shard is reported", || others.iter().all(unreachable)).await;
     assert!(others.iter().all(|ordinal| cluster.sessions(*ordinal).is_serving()));
+    assert!(!others.iter().any(|ordinal| cluster.node(*ordinal).leads(shard)), "a leader has not stepped down");
     cluster.start(u32::try_from(voters[0]).unwrap()).await;
     until("the shard is reached", || others.iter().all(|ordinal| cluster.node(*ordinal).unreachable_shards() == 0))
         .await;

@@ -1,0 +1,94 @@
+//! Tells the node who leads a group, and whether this node can act as its leader.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use covey_types::GroupId;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, ServerState};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::group::{NodeContext, chain};
+use super::raft::{LeaderId, Raft};
+use super::types::Leadership;
+
+/// Number of the longest election timeouts for which a leader may go without an answer of a majority. openraft refuses commands
+/// after one, but stays leader until it sees a higher term. Four let a busy machine catch up without a change of leadership.
+const QUORUM_TIMEOUTS: u32 = 4;
+
+/// Publishes the [`Leadership`] of one group; one task per group.
+pub(super) struct Watcher {
+    /// Id of the group.
+    pub(super) group: GroupId,
+    /// Handle of the engine.
+    pub(super) raft: Raft,
+    /// Leader that proposed the last applied entry.
+    pub(super) applied_leader: watch::Receiver<Option<LeaderId>>,
+    /// Last term in which this node began to transfer its leadership.
+    pub(super) resigned: watch::Receiver<Option<u64>>,
+    /// Receives the result.
+    pub(super) leadership: watch::Sender<Leadership>,
+    /// The longest election timeout.
+    pub(super) election_max: Duration,
+    /// Options of the node.
+    pub(super) context: Arc<NodeContext>,
+}
+
+impl Watcher {
+    /// Runs until the group stops, and calls `fatal` if the engine ends by itself.
+    pub(super) async fn run(mut self) {
+        let mut server = self.raft.server_metrics();
+        // When a majority was last known to follow this node; `None` while it does not lead.
+        let mut confirmed: Option<Instant> = None;
+        loop {
+            let (state, leader_id, leader) = {
+                let server = server.borrow_watched();
+                (server.state, server.vote.leader_id, server.current_leader)
+            };
+            // With an applied entry of this leader in this term, the state machine has everything before it.
+            let is_ready = state == ServerState::Leader && *self.applied_leader.borrow_and_update() == Some(leader_id);
+            confirmed = is_ready.then(|| confirmed.max(self.last_confirmation()).unwrap_or_else(Instant::now));
+            let has_majority = confirmed.is_some_and(|at| at.elapsed() < self.election_max * QUORUM_TIMEOUTS);
+            let ours = has_majority && *self.resigned.borrow_and_update() != Some(leader_id.term);
+            let current = Leadership { term: leader_id.term, leader, ours };
+            let changed = self.leadership.send_if_modified(|last| std::mem::replace(last, current) != current);
+            if changed && is_ready && !has_majority {
+                tracing::warn!(group = %self.group, "no majority of the voters answers; this node stops leading the group");
+            }
+            // A leader that has lost its majority serves again soon after it is back.
+            let recheck = if has_majority { self.election_max } else { self.election_max / 8 };
+            let alive = tokio::select! {
+                changed = server.changed() => changed.is_ok(),
+                changed = self.applied_leader.changed() => changed.is_ok(),
+                changed = self.resigned.changed() => changed.is_ok(),
+                () = sleep(recheck), if is_ready => true,
+                () = self.context.stop.cancelled() => false,
+            };
+            if !alive {
+                return self.end();
+            }
+        }
+    }
+
+    /// Returns when the last request was sent that a majority has answered; now if this node is the only voter.
+    fn last_confirmation(&self) -> Option<Instant> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if metrics.membership_config.membership().voter_ids().eq([self.context.node]) {
+            return Some(Instant::now());
+        }
+        Instant::now().checked_sub(metrics.last_quorum_acked?.elapsed())
+    }
+
+    fn end(&self) {
+        self.leadership.send_modify(|last| *last = Leadership { term: last.term, leader: None, ours: false });
+        if !self.context.stopping.load(Ordering::Relaxed) && !self.context.stop.is_cancelled() {
+            let state = self.raft.metrics().borrow_watched().running_state.clone();
+            let reason = state.err().map_or_else(|| "the Raft engine ended".to_owned(), |error| chain(&error));
+            tracing::error!(group = %self.group, reason, "a group cannot continue; the process ends");
+            (self.context.fatal)(self.group, &reason);
+        }
+    }
+}
