@@ -45,9 +45,9 @@ impl HolderContext for NodeHolderContext {
         self.router.peers.heard(self.lease / 2)
     }
 
-    fn fetch_filters(&self, node: NodeId) -> BoxFuture<'static, ()> {
+    fn fetch_filters(&self) -> BoxFuture<'static, ()> {
         let peers = self.router.peers.clone();
-        Box::pin(async move { peers.sync(node).await })
+        Box::pin(async move { peers.sync_all().await })
     }
 
     fn on_epoch(&self, epoch: NodeEpoch) {

@@ -9,7 +9,6 @@ use covey_raft::{ProposeError, RaftGroups, Response};
 use covey_types::{GroupId, NodeEpoch, NodeId};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
 
@@ -23,8 +22,8 @@ pub(crate) trait HolderContext: Send + Sync + 'static {
     fn renew(&self, renewal: Renewal) -> BoxFuture<'static, Option<Grant>>;
     /// Returns the members that this node has heard within half a lease.
     fn reaches(&self) -> Vec<NodeId>;
-    /// Waits until the filters of the node's transient sessions are known here, as of a point after the call.
-    fn fetch_filters(&self, node: NodeId) -> BoxFuture<'static, ()>;
+    /// Waits until the filters of all other nodes' transient sessions are known here, as of a point after the call.
+    fn fetch_filters(&self) -> BoxFuture<'static, ()>;
     /// Handles a new epoch: numbers begin at 1.
     fn on_epoch(&self, epoch: NodeEpoch);
     /// Handles the end of an epoch: its clients are closed.
@@ -59,21 +58,9 @@ struct Progress {
     sequence: u64,
     /// Boot-time clock at which each unanswered renewal was sent, by number; the 64 newest.
     sent: BTreeMap<u64, Duration>,
-    /// New lease in preparation; `None` if the lease is in use or was not granted.
-    preparing: Option<Preparing>,
-    /// Number of the last preparation.
-    preparations: u64,
-}
-
-/// A new lease, or one after a lapse, that is not used yet.
-#[derive(Debug)]
-struct Preparing {
-    /// Number of the preparation; an earlier one is superseded.
-    number: u64,
-    /// Boot-time clock until which it will be valid; extended by further grants.
-    until: Duration,
-    /// Nodes that may hold a lease, by the newest grant: only the filters of these are waited for.
-    leased: watch::Sender<Vec<NodeId>>,
+    /// Boot-time clock until which a new lease, or one after a lapse, will be valid once it is prepared. Further grants extend
+    /// it. `None` if the lease is in use or was not granted.
+    preparing: Option<Duration>,
 }
 
 /// Next step of the holder after the answer to a renewal.
@@ -153,7 +140,7 @@ impl<S: HolderContext> Holder<S> {
     async fn renew_until_over(&self, epoch: NodeEpoch) -> bool {
         let mut progress = Progress::default();
         let mut asking: Asking = FuturesUnordered::new();
-        let mut preparing: FuturesUnordered<BoxFuture<'static, u64>> = FuturesUnordered::new();
+        let mut preparing: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut applied = self.raft.applied(GroupId::META);
         let mut tick = tokio::time::interval(self.duration / 6);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -167,13 +154,12 @@ impl<S: HolderContext> Holder<S> {
                     trace!(?grant, "renewal answered");
                     match grant.map_or(Next::Renew, |grant| self.on_grant(grant, &mut progress)) {
                         Next::Renew => {}
-                        Next::Prepare { commit } => {
-                            preparing.extend(progress.preparing.as_ref().map(|begun| self.prepare(begun, commit)));
-                        }
+                        // This drops a former preparation.
+                        Next::Prepare { commit } => preparing = [self.prepare(commit)].into_iter().collect(),
                         Next::End => return false,
                     }
                 }
-                Some(number) = preparing.next() => self.on_prepared(number, &mut progress),
+                Some(()) = preparing.next() => self.on_prepared(&mut progress),
             }
             // An epoch that never had a lease has no clients to close.
             let until = self.lease.state.borrow().until;
@@ -214,14 +200,11 @@ impl<S: HolderContext> Holder<S> {
         let until = sent + self.duration;
         let lapsed = !self.lease.state.borrow().is_valid();
         if let (Some(preparing), false) = (&mut progress.preparing, anew) {
-            preparing.until = until.max(preparing.until);
-            preparing.leased.send_replace(leased);
+            *preparing = until.max(*preparing);
             return Next::Renew;
         }
         if lapsed || anew {
-            progress.preparations += 1;
-            let leased = watch::channel(leased).0;
-            progress.preparing = Some(Preparing { number: progress.preparations, until, leased });
+            progress.preparing = Some(until);
             return Next::Prepare { commit };
         }
         self.lease.state.send_modify(|state| {
@@ -234,38 +217,20 @@ impl<S: HolderContext> Holder<S> {
         Next::Renew
     }
 
-    /// Waits for what a new lease requires: meta applied up to the grant, and the transient filters of every other
-    /// leased node.
-    fn prepare(&self, begun: &Preparing, commit: u64) -> BoxFuture<'static, u64> {
-        let (raft, context, node) = (self.raft.clone(), self.context.clone(), self.node);
-        let (number, leased) = (begun.number, begun.leased.subscribe());
+    /// Waits for what a new lease requires: meta applied up to the grant, and the transient filters of the other nodes.
+    fn prepare(&self, commit: u64) -> BoxFuture<'static, ()> {
+        let (raft, context) = (self.raft.clone(), self.context.clone());
         Box::pin(async move {
             raft.await_applied(GroupId::META, commit).await;
-            let others: Vec<NodeId> = leased.borrow().iter().copied().filter(|other| *other != node).collect();
-            for other in others {
-                let mut leased = leased.clone();
-                let left = async {
-                    // Fails if another preparation has superseded this one.
-                    drop(leased.wait_for(|leased| !leased.contains(&other)).await);
-                };
-                tokio::select! {
-                    () = context.fetch_filters(other) => {}
-                    () = left => {}
-                }
-            }
-            number
+            context.fetch_filters().await;
         })
     }
 
-    /// Starts to use a new lease, unless its preparation was superseded.
-    fn on_prepared(&self, number: u64, progress: &mut Progress) {
-        if progress.preparing.as_ref().is_none_or(|preparing| preparing.number != number) {
-            return;
-        }
-        if let Some(preparing) = progress.preparing.take() {
-            info!("lease held");
-            self.lease.state.send_modify(|state| state.until = state.until.max(Some(preparing.until)));
-        }
+    /// Starts to use a new lease.
+    fn on_prepared(&self, progress: &mut Progress) {
+        info!("lease held");
+        let until = progress.preparing.take();
+        self.lease.state.send_modify(|state| state.until = state.until.max(until));
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_codec::QoS;
+use covey_core::meta::Member;
 use covey_core::topic::Name;
 use covey_types::{NodeEpoch, NodeId};
 use parking_lot::RwLock;
@@ -97,8 +98,32 @@ impl Peers {
         peers.iter().filter(|(_, (peer, _))| peer.is_heard(within)).map(|(node, _)| *node).collect()
     }
 
+    /// Waits until, for each other node whose epoch is open now, its filters are known here or that epoch has ended.
+    ///
+    /// That includes nodes without a lease: they keep their transient sessions, and serve them again if they get a lease in the
+    /// same epoch. A SUBACK of a later epoch waits for this node instead.
+    pub(crate) async fn sync_all(&self) {
+        let open: Vec<(NodeId, NodeEpoch)> = {
+            let state = self.meta.state.read();
+            let others = state.present_members().filter(|(node, _)| *node != self.own);
+            others.filter_map(|(node, member)| Some((node, member.open_epoch()?))).collect()
+        };
+        for (node, epoch) in open {
+            tokio::select! {
+                () = self.sync(node) => {}
+                () = self.until_ended(node, epoch) => {}
+            }
+        }
+    }
+
+    async fn until_ended(&self, node: NodeId, epoch: NodeEpoch) {
+        let is_open = || self.meta.state.read().member(node).and_then(Member::open_epoch) == Some(epoch);
+        let mut changes = self.meta.changes();
+        while is_open() && changes.changed().await.is_ok() {}
+    }
+
     /// Waits until the node's filters are known here, as of a point after this call began.
-    pub(crate) async fn sync(&self, node: NodeId) {
+    async fn sync(&self, node: NodeId) {
         loop {
             let peer = self.others.read().get(&node).map(|(peer, _)| peer.clone());
             if let Some(peer) = peer {

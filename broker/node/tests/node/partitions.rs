@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 
 use crate::client::Client;
-use crate::test_cluster::{TestCluster, message, request, text, until};
+use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until};
 
 const SHARDS: u16 = 3;
 
@@ -111,6 +111,31 @@ async fn three_nodes_that_are_each_alone_acknowledge_nothing_and_lose_nothing() 
     cluster.links().heal();
     publish(&cluster, &mut publisher, 4..=6).await;
     count(&cluster, &mut workers, 6).await;
+}
+
+/// Node 2 is cut off for longer than its lease, but keeps its epoch and its clients. Meanwhile node 0 starts again, which makes it
+/// forget the filters of node 2.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transient_session_that_outlives_a_lapse_of_its_lease_misses_nothing() {
+    let mut cluster = TestCluster::with_links(|config| {
+        config.fence.lease = Duration::from_secs(3);
+        config.fence.close_clients_after = Duration::from_mins(1);
+    })
+    .await;
+    let mut subscriber = cluster.connect(2, "subscriber", 0).await;
+    subscriber.session.subscribe(vec![filter("jobs")]).await;
+    cluster.links().cut(2, 0);
+    cluster.links().cut(2, 1);
+    cluster.stop(0).await;
+    cluster.start(0).await;
+    let publish = async { cluster.admitted(0, "publisher").await.session.publish(message("jobs", "1"), None).await };
+    let heal = async {
+        // An election, and three leases.
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        cluster.links().heal();
+    };
+    assert_eq!(tokio::join!(publish, heal).0, Published::Accepted);
+    assert_eq!(receive(&mut subscriber).await.0, "1");
 }
 
 /// Node 2 leads the shard of the worker, and misses its second UNSUBSCRIBE.
