@@ -30,6 +30,7 @@ mod serve;
 mod snapshot;
 mod state_store;
 mod status;
+mod stored_row;
 mod types;
 mod upkeep;
 

@@ -24,12 +24,11 @@ use tokio::time::Instant;
 
 use super::raft::{LogId, StoredMembership, decode, encode};
 use super::rows::{Change, Rows};
+use super::stored_row;
 use super::types::StoreError;
 
 /// Key of the applied position.
 const APPLIED: &[u8] = &[0];
-/// First byte of the key of each row.
-const ROW: u8 = 1;
 /// Key in the catalog that is written only for the sake of a write. Those of groups have two bytes.
 const RELEASED: &[u8] = b"released";
 /// Longest wait for a memtable to be written. If that takes longer, its memory is freed later.
@@ -104,13 +103,6 @@ fn keyspace_name(group: GroupId, generation: u64) -> String {
     format!("g{}-{generation}", group.get())
 }
 
-fn row_key(key: &[u8]) -> Vec<u8> {
-    let mut full = Vec::with_capacity(key.len() + 1);
-    full.push(ROW);
-    full.extend_from_slice(key);
-    full
-}
-
 /// Changes of a group that the database lacks.
 #[derive(Default)]
 struct Recent {
@@ -174,7 +166,9 @@ impl GroupStore {
                 return Ok(change.value().cloned());
             }
         }
-        Ok(self.keyspace().get(row_key(key))?.map(Bytes::from))
+        let key = stored_row::key(key);
+        let Some(value) = self.keyspace().get(&key)? else { return Ok(None) };
+        Ok(Some(stored_row::decode(key.into(), value.into())?.1))
     }
 
     /// Writes all changes that were collected before the call, without an fsync.
@@ -196,8 +190,10 @@ impl GroupStore {
         let mut batch = self.store.database.batch();
         for (key, change) in changes.iter() {
             match change {
-                Change::Add(value) | Change::Put(value) => batch.insert(&rows, row_key(key), value.clone()),
-                Change::Delete => batch.remove(&rows, row_key(key)),
+                Change::Add(value) | Change::Put(value) => {
+                    batch.insert(&rows, stored_row::key(key), stored_row::value(key, value.clone()));
+                }
+                Change::Delete => batch.remove(&rows, stored_row::key(key)),
             }
         }
         batch.insert(&rows, APPLIED, encode_applied(&applied)?);
@@ -250,7 +246,7 @@ impl GroupStore {
         for row in new_rows {
             let (key, value) = row?;
             bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
-            batch.insert(&fresh, row_key(&key), value);
+            batch.insert(&fresh, stored_row::key(&key), stored_row::value(&key, value));
             if bytes >= INSTALL_BATCH {
                 std::mem::replace(&mut batch, database.batch()).commit()?;
                 bytes = 0;
@@ -292,9 +288,9 @@ impl View {
         read_applied(self.snapshot.get(&self.rows, APPLIED)?.as_deref())
     }
 
-    /// All rows in key order.
+    /// All rows: in key order, except that those with keys of 65,535 bytes or more come last.
     pub(super) fn rows(&self) -> RowIter {
-        RowIter { inner: self.snapshot.prefix(&self.rows, [ROW]) }
+        RowIter { inner: self.snapshot.range(&self.rows, [stored_row::SHORT]..) }
     }
 }
 
@@ -324,7 +320,7 @@ impl std::fmt::Debug for RowReader {
     }
 }
 
-/// Rows in key order, as of one point in time.
+/// Rows as of one point in time.
 pub(super) struct RowIter {
     inner: fjall::Iter,
 }
@@ -333,11 +329,8 @@ impl Iterator for RowIter {
     type Item = Result<(Bytes, Bytes), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let guard = self.inner.next()?;
-        Some(guard.into_inner().map_err(StoreError::from).map(|(key, value)| {
-            let key = Bytes::from(key);
-            (key.slice(1.min(key.len())..), Bytes::from(value))
-        }))
+        let stored = self.inner.next()?.into_inner().map_err(StoreError::from);
+        Some(stored.and_then(|(key, value)| stored_row::decode(key.into(), value.into())))
     }
 }
 
@@ -386,6 +379,22 @@ mod tests {
         let group = open(dir.path());
         assert_eq!(group.applied(), applied(2));
         assert_eq!(stored(&group), [("a".into(), "1".into()), ("b".into(), "1".into())]);
+    }
+
+    #[test]
+    fn keys_around_the_limit_of_the_database_are_written_installed_and_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let group = open(dir.path());
+        let all =
+            [65_534, 65_535, 70_000].map(|length| (Bytes::from(vec![7; length]), Bytes::from(length.to_string())));
+        collect(&group, 1, |rows| all.iter().for_each(|(key, value)| rows.add(key.clone(), value.clone())));
+        group.install(&mut group.view().unwrap().rows(), &applied(1)).unwrap();
+        for (key, value) in &all {
+            assert!(stored(&group).contains(&(key.clone(), value.clone())));
+            assert_eq!(group.get(key).unwrap().as_ref(), Some(value));
+            collect(&group, 2, |rows| rows.delete(key.clone()));
+        }
+        assert!(stored(&group).is_empty());
     }
 
     #[test]

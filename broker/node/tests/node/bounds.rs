@@ -138,3 +138,25 @@ async fn a_new_durable_session_is_refused_above_the_quota_of_its_user_and_on_a_n
     cluster.node(0).set_nearly_full(false);
     assert_eq!(connect(&cluster, request(&ids[2], 600)).await, Ok(()), "a removed session makes room");
 }
+
+/// Routes, retained messages and subscriptions have their topic in the key of a row, and fjall limits keys to 65,535 bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_longest_topic_is_a_filter_and_a_retained_topic_also_after_a_restart_4_7_3_3() {
+    let mut cluster = TestCluster::formed(1).await;
+    let topics = ['a', 'b'].map(|last| format!("{}{last}", "x".repeat(usize::from(u16::MAX) - 1)));
+    let worker = cluster.connect(0, "worker", 600).await;
+    within("SUBACK", worker.session.subscribe(vec![filter(&topics[0])])).await;
+    worker.session.end(ENDED);
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    for (topic, payload) in topics.iter().zip(["queued", "retained"]) {
+        within("PUBACK", publisher.session.publish(Message { retain: true, ..message(topic, payload) }, None)).await;
+    }
+    drop((worker, publisher));
+    cluster.stop(0).await;
+    cluster.start(0).await;
+    cluster.all_serve().await;
+    assert_eq!(receive(&mut cluster.connect(0, "worker", 600).await).await.0, "queued");
+    let mut reader = cluster.connect(0, "reader", 0).await;
+    reader.session.subscribe(vec![filter(&topics[1])]).await;
+    assert_eq!(receive(&mut reader).await.0, "retained");
+}
