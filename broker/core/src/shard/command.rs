@@ -160,6 +160,10 @@ pub enum Operation {
     ///
     /// Sent by the node of the connection. Outcomes: [`Outcome::Done`], or `Stale` if it does not hold the session.
     Withdraw { client: Box<str>, holder: Holder },
+    /// Does nothing itself. Its entry, like every other, continues the work for which one entry was not enough.
+    ///
+    /// Proposed by the leader while [`ShardState::needs_sweep`](super::ShardState::needs_sweep). Outcome: [`Outcome::Done`].
+    Sweep,
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.

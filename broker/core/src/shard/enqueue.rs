@@ -132,10 +132,10 @@ impl ShardState {
         if session.profile.holder.is_none() {
             return;
         }
-        for (filter, live) in &mut session.awaiting {
+        for (filter, awaited) in &mut session.awaiting {
             let matches = filter.parse::<Filter>().is_ok_and(|filter| filter.matches(name));
-            if matches && live.note(name.as_str(), index) {
-                self.dirty.awaiting.insert(id);
+            if matches && awaited.live.note(name.as_str(), index) {
+                self.dirty.subscriptions.insert((id, filter.clone()));
             }
         }
     }
@@ -187,13 +187,17 @@ impl ShardState {
         last: bool,
         rows: &mut dyn Rows,
     ) -> Outcome {
+        let keeps_position = self.has_bounded_entries();
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
         let Some(options) = session.profile.subscriptions.get(filter).copied() else { return Outcome::Known(false) };
-        let Some(live) = session.awaiting.get(filter).cloned() else { return Outcome::Known(false) };
+        let Some(awaited) = session.awaiting.get_mut(filter) else { return Outcome::Known(false) };
+        let live = awaited.live.clone();
         if last {
             session.awaiting.remove(filter);
-            self.dirty.awaiting.insert(id);
+        } else if let Some(message) = messages.last().filter(|_| keeps_position) {
+            awaited.after = Some(message.topic.clone());
         }
+        self.dirty.subscriptions.insert((id, filter.into()));
         let mut missed = 0;
         for message in messages {
             if live.is_newer(&message.topic, message.retained_index) {

@@ -7,7 +7,7 @@ use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 
 use super::keys::Seen;
-use super::session::{Awaiting, Receiving};
+use super::session::{Awaited, Awaiting, Receiving, subscription_key};
 use super::share::Common;
 use super::state::{Header, Sender};
 use super::*;
@@ -30,6 +30,7 @@ fn a_shard_keeps_its_bytes() {
     rows(&mut samples);
     state(&mut samples);
     ordered_claims(&mut samples);
+    bounded_entries(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -264,7 +265,7 @@ fn rows(samples: &mut Samples) {
     samples.add("row.q", &Receiving { last: 1066, numbers: BTreeMap::from([(1067, 1068), (1069, 1070)]) });
     let mut live = LiveCopies::default();
     live.note("a/b", 1071);
-    let awaiting = Awaiting::from([("a/+".into(), live)]);
+    let awaiting = Awaiting::from([("a/+".into(), Awaited { live: live, after: None })]);
     samples.add("row.a", &awaiting);
     samples.add(
         "row.p",
@@ -319,4 +320,19 @@ fn ordered_claims(samples: &mut Samples) {
     state.apply(Entry { time: 0, operations: vec![upgrade, Operation::Claim(claim())] }, &mut rows);
     samples.row("row.v", &rows[&crate::rows::key(b'v', &[])]);
     samples.row("row.c", &rows[&crate::rows::key(b'c', &[NODE.get()])]);
+}
+
+fn bounded_entries(samples: &mut Samples) {
+    samples.add("Operation.Sweep", &Operation::Sweep);
+    let (client, owner, filter) = (Box::<str>::from("client"), OwnerEpoch::FIRST, Box::<str>::from("a/#"));
+    let subscriptions = vec![subscription(&filter, QoS::AtLeastOnce, WantRetained::Always)];
+    let operations = vec![
+        Operation::Upgrade { level: BOUNDED_ENTRIES },
+        Operation::Claim(claim()),
+        Operation::Subscribe { client: client.clone(), owner, subscriptions },
+        Operation::DeliverRetained { client, owner, filter, messages: vec![publication()], last: false },
+    ];
+    let mut rows = BTreeMap::new();
+    ShardState::default().apply(Entry { time: 0, operations }, &mut rows);
+    samples.row("row.u", &rows[&subscription_key(1, "a/#")]);
 }

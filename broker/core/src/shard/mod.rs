@@ -20,6 +20,7 @@ mod restore;
 mod session;
 mod share;
 mod state;
+mod sweep;
 mod view;
 
 pub use crate::subscriptions::Options;
@@ -33,6 +34,7 @@ pub use enqueue::Qos0Receivers;
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};
+pub use sweep::BOUNDED_ENTRIES;
 
 #[cfg(test)]
 mod format;

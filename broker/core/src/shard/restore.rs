@@ -5,24 +5,31 @@
 //! | Key | Value |
 //! |---|---|
 //! | `m` | shard time and the last numbers (`Header`) |
-//! | `s`, session | who has the session, its subscriptions and its will (`Profile`) |
+//! | `s`, session | who has the session, and its will (`Profile`) |
+//! | `u`, session, filter | a subscription, and how far its retained messages have got (`StoredSubscription`) |
 //! | `g`, share | text and limits of a shared subscription (`Common`) |
 //! | `j`, share, client id | a member of the share (`Member`) |
 //! | `n`, session or share | next sequence number of its inbox, and messages that it missed (`Counters`) |
 //! | `i`, session or share, sequence number | a message in the inbox (`Slot`) |
 //! | `b`, message | the message itself, once for all inboxes (`Body`) |
 //! | `q`, session | QoS 2 packet ids that its client has not released (`Receiving`) |
-//! | `a`, session | subscriptions that await retained messages (`Awaiting`) |
+//! | `a`, session | subscriptions that await retained messages (`Awaiting`); replaced by `u` |
 //! | `w`, number | a will that is due (`Will`) |
 //! | `p`, node | the last number that the node sent (`Sender`) |
 //! | `c`, node | epoch and connection of the last claim of the node |
 //! | `v` | the format level |
 //! | `o`, key | numbers of an exactly-once key that were seen (`Seen`) |
+//!
+//! Below format level 4 the subscriptions of a session are packed into its rows `s` and `a`. Above it they move to rows `u` when
+//! the session changes the next time.
+
+use std::collections::BTreeSet;
 
 use covey_types::{InboxSeq, NodeId};
 
 use super::command::Will;
-use super::session::{Awaiting, Counters, Inbox, Profile, Receiving, Session, Slot};
+use super::session::{Awaited, Awaiting, Counters, Inbox, Profile, Receiving, Session, SessionId, Slot};
+use super::session::{StoredSubscription, subscription_key};
 use super::state::{Dirty, Header, Sender, ShardState, matched};
 use crate::rows::{self, Rows, Unreadable};
 
@@ -32,10 +39,9 @@ impl ShardState {
     pub(super) fn write_dirty(&mut self, rows: &mut dyn Rows) {
         rows.put(rows::key(b'm', &[]), rows::encode(&self.header));
         let dirty = std::mem::take(&mut self.dirty);
-        for id in dirty.profiles {
-            if let Some(session) = self.sessions.get(&id) {
-                rows.put(rows::key(b's', &[id]), rows::encode(&session.profile));
-            }
+        let packed = self.write_subscriptions(dirty.subscriptions, rows);
+        for id in dirty.profiles.union(&packed) {
+            self.write_profile(*id, rows);
         }
         for id in dirty.counters {
             if let Some((inbox, _)) = self.inbox_mut(id) {
@@ -47,19 +53,53 @@ impl ShardState {
                 rows.put(rows::key(b'q', &[id]), rows::encode(&session.receiving));
             }
         }
-        for id in dirty.awaiting {
-            match self.sessions.get(&id) {
-                Some(session) if !session.awaiting.is_empty() => {
-                    rows.put(rows::key(b'a', &[id]), rows::encode(&session.awaiting));
-                }
-                _ => rows.delete(rows::key(b'a', &[id])),
-            }
-        }
         for node in dirty.senders {
             if let Some(sender) = self.senders.get(&node) {
                 rows.put(rows::key(b'p', &[node.get()]), rows::encode(sender));
             }
         }
+    }
+
+    /// Writes changed subscriptions that have rows of their own. Returns the sessions of the others.
+    fn write_subscriptions(
+        &self,
+        changed: BTreeSet<(SessionId, Box<str>)>,
+        rows: &mut dyn Rows,
+    ) -> BTreeSet<SessionId> {
+        let mut packed = BTreeSet::new();
+        for (id, filter) in changed {
+            match self.sessions.get(&id) {
+                Some(session) if self.has_bounded_entries() && !session.is_packed => {
+                    session.write_subscription(id, &filter, rows);
+                }
+                None if self.has_bounded_entries() => rows.delete(subscription_key(id, &filter)),
+                _ => drop(packed.insert(id)),
+            }
+        }
+        packed
+    }
+
+    fn write_profile(&mut self, id: SessionId, rows: &mut dyn Rows) {
+        let packs = !self.has_bounded_entries();
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        if session.is_packed {
+            rows.delete(rows::key(b'a', &[id]));
+        }
+        if packs {
+            if !session.awaiting.is_empty() {
+                rows.put(rows::key(b'a', &[id]), rows::encode(&session.awaiting));
+            }
+            session.is_packed = !session.profile.subscriptions.is_empty();
+            return rows.put(rows::key(b's', &[id]), rows::encode(&session.profile));
+        }
+        if std::mem::take(&mut session.is_packed) {
+            for filter in session.profile.subscriptions.keys() {
+                session.write_subscription(id, filter, rows);
+            }
+        }
+        let subscriptions = std::mem::take(&mut session.profile.subscriptions);
+        rows.put(rows::key(b's', &[id]), rows::encode(&session.profile));
+        session.profile.subscriptions = subscriptions;
     }
 
     /// Restores the state from all rows, which must come in key order. Effects are not repeated: a new leader derives
@@ -83,6 +123,10 @@ impl ShardState {
         for (key, value) in later {
             state.restore_row(&key, &value)?;
         }
+        if !state.discarded.is_empty() && !state.has_bounded_entries() {
+            return Err(Unreadable { kind: 'i' });
+        }
+        state.find_abandoned();
         state.dirty = Dirty::default();
         state.effects.clear();
         Ok(state)
@@ -97,6 +141,20 @@ impl ShardState {
             }
         }
         self.insert_session(id, Session::new(profile));
+        Ok(())
+    }
+
+    fn restore_subscription(&mut self, key: &[u8], value: &[u8]) -> Result<(), Unreadable> {
+        let split = |(head, filter)| Some((rows::numbers(head)?, std::str::from_utf8(filter).ok()?));
+        let ([id], filter) = key.split_at_checked(9).and_then(split).ok_or(Unreadable { kind: 'u' })?;
+        let (options, awaited): StoredSubscription = rows::decode(b'u', value)?;
+        let session = self.session_mut(id, b'u')?;
+        session.profile.subscriptions.insert(filter.into(), options);
+        session.filter_bytes += filter.len();
+        session.awaiting.extend(awaited.map(|(live, after)| (filter.into(), Awaited { live, after })));
+        if let Some(parsed) = matched(filter).map_err(|_| Unreadable { kind: 'u' })? {
+            self.match_filter(id, &parsed, options);
+        }
         Ok(())
     }
 
@@ -121,18 +179,21 @@ impl ShardState {
                 self.keys.insert(name.into(), rows::decode(kind, value)?);
             }
             b'i' => {
-                let [id, sequence] = rows::numbers(key).ok_or_else(|| unreadable.clone())?;
+                let [id, sequence] = rows::numbers(key).ok_or(unreadable)?;
                 let slot: Slot = rows::decode(kind, value)?;
                 if !slot.received {
                     self.bodies.found(slot.body);
                 }
-                let (inbox, _) = self.inbox_mut(id).ok_or(unreadable)?;
-                inbox.put_back(InboxSeq::new(sequence), slot);
+                match self.inbox_mut(id) {
+                    Some((inbox, _)) => inbox.put_back(InboxSeq::new(sequence), slot),
+                    None => self.discarded.entry(id).or_default().put_back(InboxSeq::new(sequence), slot),
+                }
             }
             b'n' => {
                 let (inbox, _) = self.inbox_mut(one()?).ok_or(unreadable)?;
                 inbox.counters = rows::decode::<Counters>(kind, value)?;
             }
+            b'u' => self.restore_subscription(key, value)?,
             b'j' => self.restore_member(key, value)?,
             b'q' => self.session_mut(one()?, kind)?.receiving = rows::decode::<Receiving>(kind, value)?,
             b'a' => self.session_mut(one()?, kind)?.awaiting = rows::decode::<Awaiting>(kind, value)?,

@@ -37,7 +37,7 @@ pub struct Holder {
     pub connection: ConnectionId,
 }
 
-/// Value of a row `s`: what changes with connections and subscriptions.
+/// Value of a row `s`: what changes with connections.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
     /// Client id.
@@ -63,7 +63,7 @@ pub struct Profile {
     pub will: Option<Will>,
     /// Limits from the last claim.
     pub limits: Limits,
-    /// Subscriptions by filter.
+    /// Subscriptions by filter. Empty in the row from format level 4 on, where each has a row `u`.
     pub subscriptions: BTreeMap<Box<str>, Options>,
     /// Deliveries with a lower sequence number may have been sent to an earlier connection. Others have DUP 0.
     pub dup_below: InboxSeq,
@@ -118,9 +118,21 @@ pub(super) struct Receiving {
     pub(super) numbers: BTreeMap<u16, u64>,
 }
 
-/// Value of a row `a`: filters whose retained messages are still to come, each with the live copies that were delivered
-/// meanwhile.
-pub(super) type Awaiting = BTreeMap<Box<str>, LiveCopies>;
+/// Filters whose retained messages are still to come. Below format level 4 this is the value of a row `a`.
+pub(super) type Awaiting = BTreeMap<Box<str>, Awaited>;
+
+/// Progress of the retained messages for one subscription.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Awaited {
+    /// Live copies that were delivered meanwhile.
+    pub(super) live: LiveCopies,
+    /// Topic of the last retained message that was delivered. A row `a` does not have it.
+    #[serde(skip)]
+    pub(super) after: Option<Box<str>>,
+}
+
+/// Value of a row `u`: the options of a subscription, and the fields of [`Awaited`] while retained messages are to come.
+pub(super) type StoredSubscription = (Options, Option<(LiveCopies, Option<Box<str>>)>);
 
 /// A session. Only durable sessions have subscriptions and an inbox here.
 #[derive(Debug)]
@@ -133,16 +145,35 @@ pub struct Session {
     pub(super) receiving: Receiving,
     /// Subscriptions that await their retained messages.
     pub(super) awaiting: Awaiting,
+    /// Bytes of all its filters.
+    pub(super) filter_bytes: usize,
+    /// Whether its subscriptions are stored in its rows `s` and `a`, as below format level 4.
+    pub(super) is_packed: bool,
 }
 
 impl Session {
     pub(super) fn new(profile: Profile) -> Self {
-        Self { profile, inbox: Inbox::default(), receiving: Receiving::default(), awaiting: Awaiting::new() }
+        let filter_bytes = profile.subscriptions.keys().map(|filter| filter.len()).sum();
+        let (is_packed, (inbox, receiving, awaiting)) = (filter_bytes > 0, Default::default());
+        Self { profile, inbox, receiving, awaiting, filter_bytes, is_packed }
+    }
+
+    /// Returns the topic of the last retained message that a subscription has got, if more are to come.
+    pub fn last_retained(&self, filter: &str) -> Option<&str> {
+        self.awaiting.get(filter)?.after.as_deref()
+    }
+
+    /// Writes the row of a subscription, or deletes it if there is none with this filter.
+    pub(super) fn write_subscription(&self, id: SessionId, filter: &str, rows: &mut dyn rows::Rows) {
+        let key = subscription_key(id, filter);
+        let Some(options) = self.profile.subscriptions.get(filter) else { return rows.delete(key) };
+        let awaited = self.awaiting.get(filter).map(|awaited| (&awaited.live, &awaited.after));
+        rows.put(key, rows::encode(&(options, awaited)));
     }
 
     /// Returns the number of topics that are noted for its subscriptions that await retained messages.
     pub fn live_copies(&self) -> usize {
-        self.awaiting.values().map(LiveCopies::len).sum()
+        self.awaiting.values().map(|awaited| awaited.live.len()).sum()
     }
 
     /// Returns whether the session is offline and its expiry has passed at shard time `now` (milliseconds).
@@ -258,4 +289,9 @@ impl Inbox {
 /// Returns the key of the row that stores a slot.
 pub(super) fn slot_key(session: SessionId, sequence: InboxSeq) -> Vec<u8> {
     rows::key(b'i', &[session, sequence.get()])
+}
+
+/// Returns the key of the row that stores a subscription.
+pub(super) fn subscription_key(session: SessionId, filter: &str) -> Vec<u8> {
+    [&rows::key(b'u', &[session]), filter.as_bytes()].concat()
 }

@@ -168,10 +168,10 @@ impl ShardState {
         rows.delete(member_key(id, client));
         self.set_member(id, client.into(), None);
         if self.shares.get(&id).is_some_and(|share| share.members.is_empty())
-            && let Some(mut share) = self.shares.remove(&id)
+            && let Some(share) = self.shares.remove(&id)
         {
             self.share_ids.remove(&share.common.text);
-            self.forget_slots(id, share.inbox.slots.drain(..), rows);
+            self.discard(id, share.inbox);
             rows.delete(rows::key(b'g', &[id]));
             rows.delete(rows::key(b'n', &[id]));
             // The leader forgets it.

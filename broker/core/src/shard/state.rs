@@ -1,7 +1,7 @@
 //! [`ShardState`], and how it applies an entry: [`apply`](ShardState::apply) passes each operation to its function.
 //!
 //! Those that change and end sessions are here. Claims are in `claim`, messages into inboxes in `enqueue`,
-//! acknowledgements in `acknowledge`, shared subscriptions in `share`.
+//! acknowledgements in `acknowledge`, shared subscriptions in `share`, and work that takes several entries in `sweep`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -12,14 +12,13 @@ use serde::{Deserialize, Serialize};
 use super::bodies::Bodies;
 use super::command::{End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
 use super::keys::Keys;
-use super::session::{Holder, Session, SessionId};
+use super::session::{Awaited, Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
-use crate::live_copies::LiveCopies;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{Options, QosCounts};
 use crate::topic::{self, Filter, Tree};
 
-/// Most bytes of all filters of a session. A session is one row, and rows of a snapshot must fit into a frame.
+/// Most bytes of all filters of a session. The answer to a claim has them all, and must fit into a frame.
 const FILTER_BYTES: usize = 1 << 20;
 
 /// Value of row `m`: shard time, and the last number used of each kind; 0 for none.
@@ -100,13 +99,17 @@ pub struct ShardState {
     pub(super) keys: Keys,
     /// Wills to be published, by number.
     pub(super) wills: BTreeMap<u64, Will>,
+    /// Inboxes of removed sessions and shares whose slots are still to be deleted; none is empty.
+    pub(super) discarded: BTreeMap<SessionId, Inbox>,
+    /// Sessions that are still held under an epoch that has ended.
+    pub(super) abandoned: BTreeSet<SessionId>,
     /// Effects since the last `take_effects`.
     pub(super) effects: Vec<Effect>,
     /// What the current entry changed so far.
     pub(super) dirty: Dirty,
 }
 
-/// Subjects whose rows are written at the end of the entry, by kind of row: `s`, `n`, `q`, `a` and `p`.
+/// Subjects whose rows are written at the end of the entry, by kind of row: `s`, `n`, `q`, `u` and `p`.
 #[derive(Debug, Default)]
 pub(super) struct Dirty {
     /// Changed profiles (rows `s`).
@@ -115,8 +118,8 @@ pub(super) struct Dirty {
     pub(super) counters: BTreeSet<SessionId>,
     /// Changed QoS 2 publishes from clients (rows `q`).
     pub(super) receiving: BTreeSet<SessionId>,
-    /// Changed subscriptions that await retained messages (rows `a`).
-    pub(super) awaiting: BTreeSet<SessionId>,
+    /// Changed subscriptions, by session and filter (rows `u`).
+    pub(super) subscriptions: BTreeSet<(SessionId, Box<str>)>,
     /// Changed senders (rows `p`).
     pub(super) senders: BTreeSet<NodeId>,
 }
@@ -126,6 +129,7 @@ impl ShardState {
     pub fn apply(&mut self, entry: Entry, rows: &mut dyn Rows) -> Vec<Outcome> {
         self.header.time = self.header.time.max(entry.time);
         let outcomes = entry.operations.into_iter().map(|operation| self.operate(operation, rows)).collect();
+        self.sweep(rows);
         self.write_dirty(rows);
         outcomes
     }
@@ -166,6 +170,7 @@ impl ShardState {
                 Outcome::Done
             }
             Operation::Withdraw { client, holder } => self.withdraw(client, holder, rows),
+            Operation::Sweep => Outcome::Done,
             Operation::HasSubscription { client, filter } => {
                 let session = self.session_of(&client).map(|(_, session)| session);
                 Outcome::Known(session.is_some_and(|session| session.profile.subscriptions.contains_key(&filter)))
@@ -187,6 +192,7 @@ impl ShardState {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let profile = &mut session.profile;
         if let Some(holder) = profile.holder.take() {
+            self.abandoned.remove(&id);
             profile.offline_since = Some(now).filter(|now| *now > 0);
             profile.dup_below = session.inbox.counters.next;
             let (client, owner) = (profile.client.clone(), profile.owner);
@@ -225,7 +231,7 @@ impl ShardState {
     }
 
     /// Removes a session whose expiry is 0, after its connection has ended.
-    fn remove_if_over(&mut self, id: SessionId, rows: &mut dyn Rows) {
+    pub(super) fn remove_if_over(&mut self, id: SessionId, rows: &mut dyn Rows) {
         if self.sessions.get(&id).is_some_and(|session| session.profile.expiry == 0) {
             self.remove_session(id, rows);
         }
@@ -253,9 +259,10 @@ impl ShardState {
             None => {}
         }
         self.queue_will(session.profile.will.take(), rows);
-        self.forget_slots(id, session.inbox.slots.drain(..), rows);
-        for (filter, options) in &session.profile.subscriptions {
-            self.forget_filter(id, filter, options.qos);
+        self.discard(id, session.inbox);
+        for (filter, options) in session.profile.subscriptions {
+            self.forget_filter(id, &filter, options.qos);
+            self.dirty.subscriptions.insert((id, filter));
         }
         for kind in [b's', b'n', b'q', b'a'] {
             rows.delete(rows::key(kind, &[id]));
@@ -284,13 +291,11 @@ impl ShardState {
     }
 
     fn subscribe(&mut self, client: &str, owner: OwnerEpoch, subscriptions: &[Subscription]) -> Outcome {
-        let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
-        let mut bytes = session.profile.subscriptions.keys().map(|filter| filter.len()).sum();
-        Outcome::Subscribed(subscriptions.iter().map(|wanted| self.subscribe_one(id, wanted, &mut bytes)).collect())
+        let Some((id, _)) = self.held(client, owner) else { return Outcome::Stale };
+        Outcome::Subscribed(subscriptions.iter().map(|wanted| self.subscribe_one(id, wanted)).collect())
     }
 
-    /// `bytes` are those of all filters of the session, before and after.
-    fn subscribe_one(&mut self, id: SessionId, wanted: &Subscription, bytes: &mut usize) -> Subscribed {
+    fn subscribe_one(&mut self, id: SessionId, wanted: &Subscription) -> Subscribed {
         let (Some(session), Ok(filter)) = (self.sessions.get_mut(&id), matched(&wanted.filter)) else {
             return Subscribed::LimitReached;
         };
@@ -298,13 +303,13 @@ impl ShardState {
         let known = profile.subscriptions.contains_key(&wanted.filter);
         if !known {
             let is_full = profile.subscriptions.len() >= profile.limits.subscriptions as usize;
-            if is_full || *bytes + wanted.filter.len() > FILTER_BYTES {
+            if is_full || session.filter_bytes + wanted.filter.len() > FILTER_BYTES {
                 return Subscribed::LimitReached;
             }
-            *bytes += wanted.filter.len();
+            session.filter_bytes += wanted.filter.len();
         }
         let former = profile.subscriptions.insert(wanted.filter.clone(), wanted.options);
-        self.dirty.profiles.insert(id);
+        self.dirty.subscriptions.insert((id, wanted.filter.clone()));
         // The session only keeps its membership of a share; retained messages are not sent for one (MQTT 5, 4.8.2).
         let Some(filter) = filter else {
             return Subscribed::Granted { qos: wanted.options.qos, awaits_retained: false };
@@ -315,8 +320,7 @@ impl ShardState {
             WantRetained::Never => false,
         };
         if awaits_retained {
-            session.awaiting.insert(wanted.filter.clone(), LiveCopies::default());
-            self.dirty.awaiting.insert(id);
+            session.awaiting.insert(wanted.filter.clone(), Awaited::default());
         }
         if let Some(former) = former {
             self.forget_filter(id, &wanted.filter, former.qos);
@@ -331,12 +335,13 @@ impl ShardState {
         for filter in filters {
             let former = self.sessions.get_mut(&id).and_then(|session| {
                 session.awaiting.remove(filter);
-                session.profile.subscriptions.remove(filter)
+                let former = session.profile.subscriptions.remove(filter)?;
+                session.filter_bytes -= filter.len();
+                Some(former)
             });
             if let Some(options) = former {
                 self.forget_filter(id, filter, options.qos);
-                self.dirty.profiles.insert(id);
-                self.dirty.awaiting.insert(id);
+                self.dirty.subscriptions.insert((id, filter.clone()));
             }
             existed.push(former.is_some());
         }
@@ -351,14 +356,9 @@ impl ShardState {
         sender.ended = Some(epoch);
         sender.rejected.clear();
         self.dirty.senders.insert(node);
-        let is_gone = |session: &Session| {
-            session.profile.holder.is_some_and(|holder| holder.node == node && holder.epoch <= epoch)
-        };
-        let gone: Vec<SessionId> =
-            self.sessions.iter().filter(|(_, session)| is_gone(session)).map(|(id, _)| *id).collect();
-        for id in gone {
-            self.leave(id, rows);
-            self.remove_if_over(id, rows);
+        self.find_abandoned();
+        if !self.has_bounded_entries() {
+            self.end_abandoned(usize::MAX, rows);
         }
         self.end_memberships(node, epoch, rows);
         Outcome::Done

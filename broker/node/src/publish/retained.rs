@@ -59,9 +59,9 @@ impl Reading {
         Self { filter, not_from: no_local.then(|| client.into()), as_of: None, after: None }
     }
 
-    /// Returns the reading that goes on behind this message.
-    pub(crate) fn behind(self, message: &Publication) -> Self {
-        Self { after: message.topic.parse().ok(), ..self }
+    /// Returns the reading that goes on behind the message with this topic.
+    pub(crate) fn behind(self, topic: &str) -> Self {
+        Self { after: topic.parse().ok(), ..self }
     }
 
     /// Returns a new reading for the same subscription.

@@ -68,6 +68,27 @@ async fn a_durable_session_gets_more_retained_messages_than_its_queue_holds() {
     }
 }
 
+/// The queue takes 50 of them at a time. A new leader continues from the same state as a new connection does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_connection_gets_the_rest_of_the_retained_messages_and_none_again() {
+    let mut cluster = TestCluster::configured(1, |config| config.sessions.max_queued_messages = 100).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    let retained = |number| Message { retain: true, ..message(&format!("state/{number}"), &format!("{number}")) };
+    join_all((0..200).map(|number| publisher.session.publish(retained(number), None))).await;
+    let mut first = cluster.connect(0, "subscriber", 600).await;
+    first.session.subscribe(vec![filter("state/#")]).await;
+    delivery(&mut first).await;
+    let (mut second, mut payloads) = (cluster.connect(0, "subscriber", 600).await, BTreeSet::new());
+    while payloads.len() < 200 {
+        let (payload, packet) = receive(&mut second).await;
+        assert!(payloads.insert(payload), "one came twice, after {} others", payloads.len());
+        second.session.acknowledge(packet);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retained_messages_wait_for_a_client_only_until_many_live_ones_are_noted() {
     let mut cluster = TestCluster::configured(1, |config| config.sessions.max_queued_messages = 4).await;

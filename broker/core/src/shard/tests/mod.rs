@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::*;
 
 mod claims;
+mod cost;
 mod lifetime;
 mod share;
 
@@ -346,7 +347,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             let subscriptions = vec![Subscription { filter: filter.into(), options, retained }];
             Operation::Subscribe { client: client.into(), owner, subscriptions }
         }),
-        (client.clone(), owner.clone(), filter).prop_map(|(client, owner, filter)| {
+        (client.clone(), owner.clone(), filter.clone()).prop_map(|(client, owner, filter)| {
             Operation::Unsubscribe { client: client.into(), owner, filters: vec![filter.into()] }
         }),
         (1_u64..40, topic, client.clone()).prop_map(|(number, topic, publisher)| {
@@ -382,7 +383,11 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         (1_u64..4, owner.clone(), 0_u64..4).prop_map(|(session, owner, sequence)| {
             Operation::DropExpired { session, owner, sequences: vec![InboxSeq::new(sequence)] }
         }),
-        Just(Operation::Upgrade { level: ORDERED_CLAIMS }),
+        (ORDERED_CLAIMS..=BOUNDED_ENTRIES).prop_map(|level| Operation::Upgrade { level }),
+        (client.clone(), owner.clone(), filter, any::<bool>()).prop_map(|(client, owner, filter, last)| {
+            let messages = vec![publication("t", "retained".into())];
+            Operation::DeliverRetained { client: client.into(), owner, filter: filter.into(), messages, last }
+        }),
         (client.clone(), 1_u64..9).prop_map(|(client, connection)| claims::withdrawal(client, connection)),
         (client, owner).prop_map(|(client, owner)| Operation::WillDue { client: client.into(), owner }),
         (1_u64..3, 1_u64..3)
@@ -416,6 +421,7 @@ proptest! {
             prop_assert_eq!(view(&steady.state), view(&restarted.state));
         }
         prop_assert_eq!(&steady.rows, &restarted.rows);
+        prop_assert_eq!(view(&ShardState::restore(steady.rows.clone()).unwrap()), view(&steady.state));
         let inboxes = steady.state.sessions().map(|(_, session)| &session.inbox);
         let unread: usize = inboxes.chain(steady.state.shares().map(|(_, share)| &share.inbox)).map(Inbox::len).sum();
         prop_assert!(steady.bodies() <= unread, "a body without a slot was left behind");

@@ -41,6 +41,7 @@ impl Leader {
             }
         }
         self.advance(term);
+        self.continue_sweep(term);
         true
     }
 

@@ -90,6 +90,8 @@ struct Term {
     number: u64,
     /// Group of the shard.
     group: GroupId,
+    /// Format level that the shard has, or that this term has proposed.
+    format_level: u32,
     /// Reads message bodies that are not in memory.
     bodies: StoredBodies,
     /// Open links, from this node and from others.
@@ -203,6 +205,7 @@ impl Leader {
         if !term.batch.is_empty() && term.acknowledged_since.is_some_and(is_due) {
             flush_acknowledgements(term);
         }
+        self.raise_format_level(term);
         term.batch.propose(&self.raft, term.group);
     }
 
@@ -256,6 +259,7 @@ impl Leader {
         Term {
             number: leadership.term,
             group,
+            format_level: state.format_level(),
             bodies: self.bodies.clone(),
             links: HashMap::new(),
             batch: Batch::new(state.time()),

@@ -202,13 +202,12 @@ impl Readings {
 impl Leader {
     /// Begins to read for a subscription, unless that is in progress or its connection has lost the session.
     pub(super) fn begin_reading(&self, term: &mut Term, client: Box<str>, owner: OwnerEpoch, filter: Box<str>) {
-        let no_local = {
-            let state = self.replica.state.lock();
-            let profile = state.session_of(&client).map(|(_, session)| &session.profile);
-            let held = profile.filter(|profile| profile.owner == owner && profile.holder.is_some());
-            held.and_then(|profile| profile.subscriptions.get(&filter)).map(|options| options.no_local)
-        };
-        let (Some(no_local), Ok(parsed)) = (no_local, filter.parse()) else { return };
+        let found = self.replica.state.lock().session_of(&client).and_then(|(_, session)| {
+            let profile =
+                Some(&session.profile).filter(|profile| profile.owner == owner && profile.holder.is_some())?;
+            Some((profile.subscriptions.get(&filter)?.no_local, session.last_retained(&filter).map(Box::<str>::from)))
+        });
+        let (Some((no_local, last)), Ok(parsed)) = (found, filter.parse()) else { return };
         let Some(reader) = term.readings.reader(&client, owner) else { return };
         let wanted = reader.wanted.entry(filter.clone()).or_default();
         if wanted.reading.is_some() {
@@ -216,7 +215,11 @@ impl Leader {
         }
         let ended = CancellationToken::new();
         wanted.reading = Some(ended.clone().drop_guard());
-        let reading = Reading::new(parsed, &client, no_local);
+        let mut reading = Reading::new(parsed, &client, no_local);
+        // An earlier connection or leader has got this far. A SUBSCRIBE that is not applied yet wants all messages again.
+        if let Some(last) = last.filter(|_| wanted.passes == 0) {
+            reading = reading.behind(&last);
+        }
         self.read_slice(term, Rest { client, owner, filter, ended, reading, woken: None });
     }
 
@@ -239,7 +242,7 @@ impl Leader {
                 reader.parked.insert(rest.filter.clone(), (Rest { woken: None, ..rest }, next_bytes));
                 return;
             };
-            rest.reading = next.unwrap_or(rest.reading).behind(taken);
+            rest.reading = next.unwrap_or(rest.reading).behind(&taken.topic);
         } else if let Some(next) = next {
             rest.reading = next;
         } else if reader.end_pass(&rest.filter) {

@@ -18,7 +18,7 @@ const MAX_KEY_BYTES: u64 = 16 << 20;
 
 impl Leader {
     /// Proposes the end of expired sessions and the wills that are due; again each second until applied, which is
-    /// idempotent. Continues the search for expired messages, bounds the exactly-once keys, and raises the format level.
+    /// idempotent. Continues the search for expired messages, and bounds the exactly-once keys.
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
         let state = self.replica.state.lock();
@@ -32,10 +32,6 @@ impl Leader {
                 if is_expired { Operation::Expire { client, owner } } else { Operation::WillDue { client, owner } };
             term.batch.push(due, Waiter::None);
         }
-        let level = FormatLevel::ORDERED_CLAIMS;
-        if self.format_level.is_at_least(level) && state.format_level() < level {
-            term.batch.push(Operation::Upgrade { level }, Waiter::None);
-        }
         if self.format_level.is_at_least(FormatLevel::FORGET_KEYS) && state.key_bytes() > MAX_KEY_BYTES {
             term.batch.push(Operation::ForgetKeys { keep_bytes: MAX_KEY_BYTES }, Waiter::None);
         }
@@ -47,6 +43,24 @@ impl Leader {
         self.watch_readings(term, &state);
         drop(state);
         self.publish_wills(term);
+        self.continue_sweep(term);
+    }
+
+    /// Puts the shard on the format level of the cluster, before the operations that wait.
+    pub(super) fn raise_format_level(&self, term: &mut Term) {
+        for level in [FormatLevel::ORDERED_CLAIMS, FormatLevel::BOUNDED_ENTRIES] {
+            if term.format_level < level && self.format_level.is_at_least(level) {
+                term.format_level = level;
+                term.batch.push_first(Operation::Upgrade { level }, Waiter::None);
+            }
+        }
+    }
+
+    /// Makes sure that another entry follows while the shard has work left from earlier ones.
+    pub(super) fn continue_sweep(&self, term: &mut Term) {
+        if term.batch.is_empty() && self.replica.state.lock().needs_sweep() {
+            term.batch.push(Operation::Sweep, Waiter::None);
+        }
     }
 
     /// Returns whether the oldest entry in flight has waited too long for its result.

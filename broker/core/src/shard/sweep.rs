@@ -1,0 +1,63 @@
+//! Work that is too much for one entry: the queue of a session that has ended, and the sessions of a node that is down.
+//!
+//! An operation only notes such work, and each entry ends with a bounded part of it. The notes have no rows of their own:
+//! slots without an inbox, and holders whose epoch has ended, are recognised when the state is restored.
+
+use super::session::{Inbox, SessionId};
+use super::state::ShardState;
+use crate::rows::Rows;
+
+/// Format level from which the work of an entry is bounded: it is swept, and each subscription has a row of its own.
+pub const BOUNDED_ENTRIES: u32 = 4;
+/// Most slots that one entry removes from discarded inboxes.
+const SLOTS_PER_ENTRY: usize = 1000;
+/// Most abandoned sessions that one entry ends.
+const SESSIONS_PER_ENTRY: usize = 250;
+
+impl ShardState {
+    /// Returns whether work is left, so that the leader has to propose another entry.
+    pub fn needs_sweep(&self) -> bool {
+        !self.discarded.is_empty() || !self.abandoned.is_empty()
+    }
+
+    pub(super) fn has_bounded_entries(&self) -> bool {
+        self.format_level >= BOUNDED_ENTRIES
+    }
+
+    /// Notes the inbox of a session or a share that was removed.
+    pub(super) fn discard(&mut self, id: SessionId, inbox: Inbox) {
+        if !inbox.is_empty() {
+            self.discarded.insert(id, inbox);
+        }
+    }
+
+    /// Notes all sessions whose holder belongs to an epoch that has ended.
+    pub(super) fn find_abandoned(&mut self) {
+        let held = self.sessions.iter().filter_map(|(id, session)| Some((*id, session.profile.holder?)));
+        self.abandoned =
+            held.filter(|(_, holder)| Some(holder.epoch) <= self.ended_epoch(holder.node)).map(|(id, _)| id).collect();
+    }
+
+    /// Takes their holders from at most `most` abandoned sessions.
+    pub(super) fn end_abandoned(&mut self, most: usize, rows: &mut dyn Rows) {
+        for _ in 0..most {
+            let Some(id) = self.abandoned.pop_first() else { return };
+            self.leave(id, rows);
+            self.remove_if_over(id, rows);
+        }
+    }
+
+    /// Does the part of one entry. Below [`BOUNDED_ENTRIES`] that is all: earlier versions cannot read slots without an inbox.
+    pub(super) fn sweep(&mut self, rows: &mut dyn Rows) {
+        self.end_abandoned(SESSIONS_PER_ENTRY, rows);
+        let mut left = if self.has_bounded_entries() { SLOTS_PER_ENTRY } else { usize::MAX };
+        while left > 0
+            && let Some((id, mut inbox)) = self.discarded.pop_first()
+        {
+            let count = left.min(inbox.len());
+            left -= count;
+            self.forget_slots(id, inbox.slots.drain(..count), rows);
+            self.discard(id, inbox);
+        }
+    }
+}

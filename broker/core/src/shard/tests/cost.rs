@@ -1,0 +1,131 @@
+//! An entry costs what it changes, however much a session or a shard holds.
+
+use super::*;
+use crate::rows::Rows;
+
+const ROOMY: Limits = Limits { messages: 100_000, bytes: 1 << 30, subscriptions: 10_000 };
+
+/// Counts the changes of rows, and the bytes that they write.
+struct Metered<'a> {
+    rows: &'a mut Stored,
+    changes: usize,
+    bytes: usize,
+}
+
+impl Rows for Metered<'_> {
+    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.put(key, value);
+    }
+
+    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.changes += 1;
+        self.bytes += key.len() + value.len();
+        self.rows.put(key, value);
+    }
+
+    fn delete(&mut self, key: Vec<u8>) {
+        self.changes += 1;
+        self.rows.delete(key);
+    }
+}
+
+impl Shard {
+    fn upgraded() -> Self {
+        let mut shard = Self::default();
+        shard.apply(Operation::Upgrade { level: BOUNDED_ENTRIES });
+        shard
+    }
+
+    /// Applies an entry, and returns the number of its changes and their bytes.
+    fn cost(&mut self, operations: Vec<Operation>) -> (usize, usize) {
+        let mut rows = Metered { rows: &mut self.rows, changes: 0, bytes: 0 };
+        self.state.apply(Entry { time: self.time, operations }, &mut rows);
+        (rows.changes, rows.bytes)
+    }
+
+    fn claim_roomy(&mut self, connection: u64) -> OwnerEpoch {
+        let Operation::Claim(claim) = claim("c", 60, connection) else { unreachable!() };
+        let Outcome::Claimed(claimed) = self.apply(Operation::Claim(Claim { limits: ROOMY, ..claim })) else {
+            unreachable!()
+        };
+        claimed.owner
+    }
+
+    fn rows_of(&self, kind: u8) -> usize {
+        self.rows.keys().filter(|key| key[0] == kind).count()
+    }
+}
+
+/// Applies the operation, and then entries until the shard has no rows of this kind left. Each is also applied to a replica that
+/// is restarted before every entry. Returns the most changes of one entry.
+fn sweep(shard: &mut Shard, first: Operation, kind: u8) -> usize {
+    let mut restarted = Shard { rows: shard.rows.clone(), ..Shard::default() };
+    let (mut most, mut operations) = (0, vec![first]);
+    while shard.rows_of(kind) > 0 {
+        let before = shard.rows_of(kind);
+        restarted.state = ShardState::restore(restarted.rows.clone()).unwrap();
+        restarted.cost(operations.clone());
+        most = most.max(shard.cost(std::mem::take(&mut operations)).0);
+        assert!(shard.rows_of(kind) < before && shard.rows == restarted.rows);
+    }
+    most
+}
+
+#[test]
+fn a_long_queue_is_removed_by_many_entries() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim_roomy(1);
+    shard.subscribe("c", owner, "a", QoS::AtLeastOnce);
+    (0..10_000).for_each(|_| drop(shard.publish("a")));
+    let Operation::Claim(again) = claim("c", 60, 2) else { unreachable!() };
+    let most = sweep(&mut shard, Operation::Claim(Claim { clean_start: true, ..again }), b'i');
+    assert!(most < 2500, "{most}");
+    assert_eq!(shard.bodies(), 0);
+}
+
+#[test]
+fn the_sessions_of_a_node_that_is_down_are_ended_by_many_entries() {
+    let mut shard = Shard::upgraded();
+    for connection in 1..=3000 {
+        shard.claim(&connection.to_string(), 0, connection);
+    }
+    let most = sweep(&mut shard, Operation::NodeDown { node: NodeId::new(1), epoch: NodeEpoch::new(1) }, b's');
+    assert!(most < 2500, "{most}");
+}
+
+#[test]
+fn a_session_that_is_claimed_before_its_turn_stays_online() {
+    let mut shard = Shard::upgraded();
+    for connection in 1..=1000 {
+        shard.claim(&connection.to_string(), 60, connection);
+    }
+    let Operation::Claim(back) = claim("1000", 60, 1) else { unreachable!() };
+    let (node, epoch) = (back.node, back.epoch);
+    shard.apply(Operation::NodeDown { node, epoch });
+    shard.apply(Operation::Claim(Claim { node: NodeId::new(2), ..back }));
+    (0..10).for_each(|_| assert!(shard.cost(Vec::new()).0 > 0));
+    let online = shard.state.sessions().filter(|(_, session)| session.profile.holder.is_some());
+    assert_eq!(online.map(|(_, session)| &*session.profile.client).collect::<Vec<_>>(), ["1000"]);
+}
+
+/// The first half of the subscriptions is in the row of the session, as earlier versions have it.
+#[test]
+fn a_subscribe_or_a_claim_writes_no_other_subscriptions() {
+    let mut shard = Shard::default();
+    let owner = shard.claim_roomy(1);
+    for number in 0..400 {
+        shard.subscribe("c", owner, &format!("home/device/{number}"), QoS::AtLeastOnce);
+        if number == 200 {
+            shard.apply(Operation::Upgrade { level: BOUNDED_ENTRIES });
+        }
+    }
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let subscriptions = vec![Subscription { filter: "more".into(), options, retained: WantRetained::Never }];
+    let subscribe = Operation::Subscribe { client: "c".into(), owner, subscriptions };
+    let unsubscribe = Operation::Unsubscribe { client: "c".into(), owner, filters: vec!["home/device/0".into()] };
+    for operation in [subscribe, unsubscribe, claim("c", 60, 2)] {
+        let (_, bytes) = shard.cost(vec![operation]);
+        assert!(bytes < 200, "{bytes}");
+    }
+    assert_eq!(ShardState::restore(shard.rows).unwrap().routes().count(), 400);
+}
