@@ -7,14 +7,31 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// Bytes that a topic is charged besides its text.
+const TOPIC_BYTES: usize = 64;
+
 /// Highest retained index of a live copy, by topic. Encoded as the map.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
+#[serde(from = "BTreeMap<Box<str>, u64>")]
 pub struct LiveCopies {
     highest: BTreeMap<Box<str>, u64>,
+    /// Bytes that the topics are charged.
+    #[serde(skip)]
+    bytes: usize,
+}
+
+impl From<BTreeMap<Box<str>, u64>> for LiveCopies {
+    fn from(highest: BTreeMap<Box<str>, u64>) -> Self {
+        Self { bytes: highest.keys().map(|topic| topic.len() + TOPIC_BYTES).sum(), highest }
+    }
 }
 
 impl LiveCopies {
+    /// Returns the bytes that the topics are charged.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns the number of topics.
     pub(crate) fn len(&self) -> usize {
         self.highest.len()
@@ -26,7 +43,9 @@ impl LiveCopies {
         if self.highest.get(topic).is_some_and(|highest| *highest >= index) {
             return false;
         }
-        self.highest.insert(topic.into(), index);
+        if self.highest.insert(topic.into(), index).is_none() {
+            self.bytes += topic.len() + TOPIC_BYTES;
+        }
         true
     }
 

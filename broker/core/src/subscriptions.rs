@@ -21,6 +21,16 @@ pub struct Options {
     pub identifier: Option<u32>,
 }
 
+/// Returns the bytes of memory that a subscription is charged, for a filter of this text.
+pub fn subscription_bytes(filter: &str) -> u64 {
+    2 * filter.len() as u64 + 128
+}
+
+/// Returns the bytes of memory that a filter is charged once for all its subscriptions: its route, and its nodes in the trees.
+pub fn route_bytes(filter: &str) -> u64 {
+    5 * filter.len() as u64 + 768
+}
+
 /// One delivery to a session: all of its subscriptions that a message matched ([MQTT-3.3.4-2]).
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Match {

@@ -199,4 +199,5 @@ fn from_transient(samples: &mut Samples) {
     samples.add("FromTransient.Change.gone", &gone);
     samples.add("FromTransient.Receipt", &FromTransient::Receipt { number: 1048, matched: 1049 });
     samples.add("FromTransient.Synced", &FromTransient::Synced(1050));
+    samples.add("FromTransient.StatePart", &FromTransient::StatePart(vec![("a/+".into(), QoS::AtLeastOnce)]));
 }

@@ -182,7 +182,7 @@ struct Parts {
 impl Parts {
     fn build(self) -> Arc<Node> {
         let Self { config, id, raft, states, format_level, retained, network, observer, tasks } = self;
-        let filters = Filters::new();
+        let filters = Filters::new(config.mqtt.max_buffered_bytes);
         let budget = Budget::new(usize::try_from(config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
         let registry = Registry::new(filters.clone(), observer.clone(), budget.clone());
         let deliver = registry.clone();
@@ -306,6 +306,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
             replica: replica.clone(),
             meta: node.meta.clone(),
             format_level: node.format_level.clone(),
+            subscription_limit: 2 * node.config.mqtt.max_buffered_bytes / u64::from(node.config.cluster.shards),
             context: context.clone(),
             inbound: inputs.inbound,
             effects: inputs.effects,

@@ -18,9 +18,9 @@ use super::clock;
 use super::membership::Roster;
 
 /// Writes rows of `covey-core` into the runtime's batch.
-struct Batch<'a>(&'a mut Rows);
+struct RowsAdapter<'a>(&'a mut Rows);
 
-impl covey_core::Rows for Batch<'_> {
+impl covey_core::Rows for RowsAdapter<'_> {
     fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.0.add(key, value);
     }
@@ -69,7 +69,7 @@ pub(super) struct ShardMachine(pub Arc<ShardReplica>);
 impl StateMachine for ShardMachine {
     fn apply(&mut self, _index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
         let entry = Entry::decode(command).map_err(unreadable)?;
-        let outcomes: Vec<Outcome> = self.0.state.lock().apply(entry, &mut Batch(rows));
+        let outcomes: Vec<Outcome> = self.0.state.lock().apply(entry, &mut RowsAdapter(rows));
         Ok(covey_core::encode(&outcomes).into())
     }
 
@@ -131,7 +131,7 @@ pub(super) struct MetaMachine(pub Arc<MetaReplica>);
 impl StateMachine for MetaMachine {
     fn apply(&mut self, index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
         let command = meta::Command::decode(command).map_err(unreadable)?;
-        Ok(self.0.state.write().apply(index, command, &mut Batch(rows)).encode())
+        Ok(self.0.state.write().apply(index, command, &mut RowsAdapter(rows)).encode())
     }
 
     fn on_readable(&mut self) {
@@ -197,7 +197,7 @@ impl StateMachine for RetainedMachine {
         let entry = retained::Entry::decode(command).map_err(unreadable)?;
         let (outcomes, time) = {
             let mut state = self.0.state.write();
-            (state.apply(index, entry, &mut Batch(rows)), state.time())
+            (state.apply(index, entry, &mut RowsAdapter(rows)), state.time())
         };
         self.0.follow(time);
         Ok(covey_core::encode(&outcomes).into())

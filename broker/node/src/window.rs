@@ -31,6 +31,11 @@ pub(crate) fn size(message: &Publication) -> usize {
     message.body.len() + message.topic.len() + FRAME_BYTES
 }
 
+/// Returns the number of frames that one frame with these subscription identifiers counts as.
+pub(crate) fn frames_for(identifiers: &[u32]) -> usize {
+    1 + size_of_val(identifiers) / FRAME_BYTES
+}
+
 /// Returns the body for this many frames of a QoS 0 message. It counts in the window until the last of them is dropped.
 pub(crate) fn charge_qos0(window: &Budget, body: Bytes, frames: usize) -> Bytes {
     let size = body.len() + frames * FRAME_BYTES;

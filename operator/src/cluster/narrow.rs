@@ -70,7 +70,7 @@ pub(crate) fn project(cluster: &Basics, inputs: &Inputs, nodes: &[Node], memory:
     let seen = nodes.iter().map(Node::seen_revision).max().unwrap_or(0);
     let projection = access::amend(access.projection, seen, memory.candidates.acls(), &candidates, Timestamp::now())?;
     let (previous, _) = memory.document.as_ref()?;
-    // A pass through all users holds the change.
+    // Too many clients would lose a right: a pass through all users makes the change wait for approval.
     let is_held = Impact { nodes, most: cluster.max_cut_clients }.is_exceeded(previous, &projection, &candidates);
     (!is_held).then(|| Access { projection, only: Some(edited.clone()), ..access })
 }

@@ -164,6 +164,10 @@ pub enum Operation {
     ///
     /// Proposed by the leader while [`ShardState::needs_sweep`](super::ShardState::needs_sweep). Outcome: [`Outcome::Done`].
     Sweep,
+    /// From this entry on, new subscriptions and shares are refused if those of the shard would be charged more bytes.
+    ///
+    /// Proposed by a leader whose configuration has another limit than the shard. Outcome: [`Outcome::Done`].
+    LimitSubscriptions { bytes: u64 },
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bodies::Body;
 use super::command::{Enqueue, Outcome, Publication, SenderSeq};
-use super::session::{SessionId, Slot, slot_key};
+use super::session::{Awaited, SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
 use crate::subscriptions::{self, Match};
@@ -17,6 +17,8 @@ use crate::topic::{Filter, Name};
 
 /// Bytes that a queued message is charged besides its body and topic.
 const SLOT_BYTES: usize = 64;
+/// Most bytes of the live copies that are noted for all subscriptions of a session.
+const LIVE_COPY_BYTES: usize = 1 << 20;
 
 /// Which sessions and shares get a message outside the log. Sent as its number: the lowest QoS that is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,28 +127,43 @@ impl ShardState {
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
+    /// Above [`LIVE_COPY_BYTES`] such a subscription gets no further retained messages, which counts as a miss.
     fn note_live_copy(&mut self, id: SessionId, name: &Name, index: u64) {
+        let limit = if self.has_bounded_entries() { LIVE_COPY_BYTES } else { usize::MAX };
         let Some(session) = self.sessions.get_mut(&id) else { return };
         // Without a holder no retained messages are read for the session; the read after the next claim includes this
         // message.
         if session.profile.holder.is_none() {
             return;
         }
-        for (filter, awaited) in &mut session.awaiting {
-            let matches = filter.parse::<Filter>().is_ok_and(|filter| filter.matches(name));
-            if matches && awaited.live.note(name.as_str(), index) {
-                self.dirty.subscriptions.insert((id, filter.clone()));
+        let mut bytes: usize = session.awaiting.values().map(|awaited| awaited.live.bytes()).sum();
+        let awaited_before = session.awaiting.len();
+        session.awaiting.retain(|filter, Awaited { live, .. }| {
+            let others = bytes - live.bytes();
+            if !filter.parse::<Filter>().is_ok_and(|filter| filter.matches(name)) || !live.note(name.as_str(), index) {
+                return true;
             }
+            self.dirty.subscriptions.insert((id, filter.clone()));
+            let fits = others + live.bytes() <= limit;
+            bytes = others + if fits { live.bytes() } else { 0 };
+            fits
+        });
+        let missed = (awaited_before - session.awaiting.len()) as u64;
+        if missed > 0 {
+            session.inbox.counters.missed += missed;
+            self.dirty.counters.insert(id);
+            self.effects.push(Effect::Missed(missed));
         }
     }
 
     /// Appends the message to every matching inbox that has room; returns the number of those.
     fn store(&mut self, message: Publication, matches: BTreeMap<SessionId, Match>, rows: &mut dyn Rows) -> u32 {
-        let size = message.queued_bytes();
+        let identifier_bytes = if self.has_bounded_entries() { size_of::<u32>() } else { 0 };
         let body = self.header.last_body + 1;
         let mut accepted = 0;
         for (id, matched) in matches {
             let Some((inbox, limits)) = self.inbox_mut(id) else { continue };
+            let size = message.queued_bytes() + (identifier_bytes * matched.identifiers.len()) as u64;
             if !inbox.has_room(limits, size) {
                 inbox.counters.missed += 1;
                 self.dirty.counters.insert(id);

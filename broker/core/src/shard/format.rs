@@ -324,6 +324,7 @@ fn ordered_claims(samples: &mut Samples) {
 
 fn bounded_entries(samples: &mut Samples) {
     samples.add("Operation.Sweep", &Operation::Sweep);
+    samples.add("Operation.LimitSubscriptions", &Operation::LimitSubscriptions { bytes: 1104 });
     let (client, owner, filter) = (Box::<str>::from("client"), OwnerEpoch::FIRST, Box::<str>::from("a/#"));
     let subscriptions = vec![subscription(&filter, QoS::AtLeastOnce, WantRetained::Always)];
     let operations = vec![

@@ -16,6 +16,7 @@ mod claim;
 mod command;
 mod enqueue;
 mod keys;
+mod quota;
 mod restore;
 mod session;
 mod share;

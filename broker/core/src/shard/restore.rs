@@ -18,6 +18,7 @@
 //! | `p`, node | the last number that the node sent (`Sender`) |
 //! | `c`, node | epoch and connection of the last claim of the node |
 //! | `v` | the format level |
+//! | `l` | the limit of all subscriptions, in bytes |
 //! | `o`, key | numbers of an exactly-once key that were seen (`Seen`) |
 //!
 //! Below format level 4 the subscriptions of a session are packed into its rows `s` and `a`. Above it they move to rows `u` when
@@ -32,6 +33,7 @@ use super::session::{Awaited, Awaiting, Counters, Inbox, Profile, Receiving, Ses
 use super::session::{StoredSubscription, subscription_key};
 use super::state::{Dirty, Header, Sender, ShardState, matched};
 use crate::rows::{self, Rows, Unreadable};
+use crate::subscriptions::subscription_bytes;
 
 impl ShardState {
     /// Writes the rows of what the entry changed. Slots, bodies, wills and exactly-once state are written where they
@@ -152,6 +154,7 @@ impl ShardState {
         session.profile.subscriptions.insert(filter.into(), options);
         session.filter_bytes += filter.len();
         session.awaiting.extend(awaited.map(|(live, after)| (filter.into(), Awaited { live, after })));
+        self.subscription_bytes += subscription_bytes(filter);
         if let Some(parsed) = matched(filter).map_err(|_| Unreadable { kind: 'u' })? {
             self.match_filter(id, &parsed, options);
         }
@@ -171,6 +174,7 @@ impl ShardState {
                 self.last_claims.insert(NodeId::new(one()?), rows::decode(kind, value)?);
             }
             b'v' => self.format_level = rows::decode(kind, value)?,
+            b'l' => self.subscription_limit = Some(rows::decode(kind, value)?),
             b'w' => {
                 self.wills.insert(one()?, rows::decode::<Will>(kind, value)?);
             }

@@ -158,6 +158,11 @@ impl Session {
         Self { profile, inbox, receiving, awaiting, filter_bytes, is_packed }
     }
 
+    /// Returns the bytes of all its filters.
+    pub fn filter_bytes(&self) -> usize {
+        self.filter_bytes
+    }
+
     /// Returns the topic of the last retained message that a subscription has got, if more are to come.
     pub fn last_retained(&self, filter: &str) -> Option<&str> {
         self.awaiting.get(filter)?.after.as_deref()

@@ -88,6 +88,7 @@ impl ShardState {
         }
         let id = match self.share_ids.get(&text) {
             Some(id) => *id,
+            None if !self.has_room_for_filter(&text) => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
             None => match Share::new(Common { text, limits, joined: 0 }) {
                 Some(share) => self.add_share(share),
                 None => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
@@ -108,10 +109,15 @@ impl ShardState {
 
     fn add_share(&mut self, share: Share) -> ShareId {
         self.header.last_session += 1;
-        let id = self.header.last_session;
+        self.insert_share(self.header.last_session, share);
+        self.header.last_session
+    }
+
+    /// Adds a share that is new or restored.
+    fn insert_share(&mut self, id: ShareId, share: Share) {
+        self.subscription_bytes += share_bytes(&share);
         self.share_ids.insert(share.common.text.clone(), id);
         self.shares.insert(id, share);
-        id
     }
 
     /// Adds, replaces or removes a member, and matches messages with the highest QoS of all members.
@@ -171,6 +177,7 @@ impl ShardState {
             && let Some(share) = self.shares.remove(&id)
         {
             self.share_ids.remove(&share.common.text);
+            self.subscription_bytes -= share_bytes(&share);
             self.discard(id, share.inbox);
             rows.delete(rows::key(b'g', &[id]));
             rows.delete(rows::key(b'n', &[id]));
@@ -214,8 +221,7 @@ impl ShardState {
         let unreadable = Unreadable { kind: 'g' };
         let [id] = rows::numbers(key).ok_or_else(|| unreadable.clone())?;
         let share = Share::new(rows::decode(b'g', value)?).ok_or(unreadable)?;
-        self.share_ids.insert(share.common.text.clone(), id);
-        self.shares.insert(id, share);
+        self.insert_share(id, share);
         Ok(())
     }
 
@@ -234,4 +240,9 @@ fn member_key(id: ShareId, client: &str) -> Vec<u8> {
     let mut key = rows::key(b'j', &[id]);
     key.extend_from_slice(client.as_bytes());
     key
+}
+
+/// Returns the bytes that a share is charged besides its route.
+fn share_bytes(share: &Share) -> u64 {
+    crate::subscriptions::subscription_bytes(&share.common.text)
 }

@@ -15,7 +15,7 @@ use super::keys::Keys;
 use super::session::{Awaited, Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
 use crate::rows::{self, Rows};
-use crate::subscriptions::{Options, QosCounts};
+use crate::subscriptions::{Options, QosCounts, route_bytes, subscription_bytes};
 use crate::topic::{self, Filter, Tree};
 
 /// Most bytes of all filters of a session. The answer to a claim has them all, and must fit into a frame.
@@ -87,6 +87,10 @@ pub struct ShardState {
     pub(super) tree: Tree<SessionId, Options>,
     /// Subscriptions per filter, counted by QoS: the source of the routes.
     pub(super) filters: BTreeMap<Box<str>, QosCounts>,
+    /// Bytes that subscriptions, shares and routes are charged.
+    pub(super) subscription_bytes: u64,
+    /// Limit of those bytes; `None` before the first [`Operation::LimitSubscriptions`].
+    pub(super) subscription_limit: Option<u64>,
     /// Messages to which slots refer.
     pub(super) bodies: Bodies,
     /// Sequence numbers and ended epochs, by sending node.
@@ -171,6 +175,7 @@ impl ShardState {
             }
             Operation::Withdraw { client, holder } => self.withdraw(client, holder, rows),
             Operation::Sweep => Outcome::Done,
+            Operation::LimitSubscriptions { bytes } => self.limit_subscriptions(bytes, rows),
             Operation::HasSubscription { client, filter } => {
                 let session = self.session_of(&client).map(|(_, session)| session);
                 Outcome::Known(session.is_some_and(|session| session.profile.subscriptions.contains_key(&filter)))
@@ -243,6 +248,7 @@ impl ShardState {
         if profile.durable {
             *self.durable_by_user.entry(profile.principal.clone()).or_default() += 1;
         }
+        self.subscription_bytes += profile.subscriptions.keys().map(|filter| subscription_bytes(filter)).sum::<u64>();
         self.clients.insert(profile.client.clone(), id);
         self.sessions.insert(id, session);
     }
@@ -262,6 +268,7 @@ impl ShardState {
         self.discard(id, session.inbox);
         for (filter, options) in session.profile.subscriptions {
             self.forget_filter(id, &filter, options.qos);
+            self.subscription_bytes -= subscription_bytes(&filter);
             self.dirty.subscriptions.insert((id, filter));
         }
         for kind in [b's', b'n', b'q', b'a'] {
@@ -272,7 +279,11 @@ impl ShardState {
     /// Adds a subscription of a session or a share to those that messages are matched with.
     pub(super) fn match_filter(&mut self, id: SessionId, filter: &Filter, options: Options) {
         self.tree.insert(filter, id, options);
-        self.filters.entry(filter.as_str().into()).or_default().add(options.qos);
+        let counts = self.filters.entry(filter.as_str().into()).or_default();
+        if counts.highest().is_none() {
+            self.subscription_bytes += route_bytes(filter.as_str());
+        }
+        counts.add(options.qos);
         self.effects.push(Effect::Route(filter.as_str().into()));
     }
 
@@ -285,6 +296,7 @@ impl ShardState {
             counts.remove(qos);
             if counts.highest().is_none() {
                 self.filters.remove(filter);
+                self.subscription_bytes -= route_bytes(filter);
             }
         }
         self.effects.push(Effect::Route(filter.into()));
@@ -296,6 +308,7 @@ impl ShardState {
     }
 
     fn subscribe_one(&mut self, id: SessionId, wanted: &Subscription) -> Subscribed {
+        let has_room = self.has_room_for_filter(&wanted.filter);
         let (Some(session), Ok(filter)) = (self.sessions.get_mut(&id), matched(&wanted.filter)) else {
             return Subscribed::LimitReached;
         };
@@ -303,10 +316,11 @@ impl ShardState {
         let known = profile.subscriptions.contains_key(&wanted.filter);
         if !known {
             let is_full = profile.subscriptions.len() >= profile.limits.subscriptions as usize;
-            if is_full || session.filter_bytes + wanted.filter.len() > FILTER_BYTES {
+            if is_full || !has_room || session.filter_bytes + wanted.filter.len() > FILTER_BYTES {
                 return Subscribed::LimitReached;
             }
             session.filter_bytes += wanted.filter.len();
+            self.subscription_bytes += subscription_bytes(&wanted.filter);
         }
         let former = profile.subscriptions.insert(wanted.filter.clone(), wanted.options);
         self.dirty.subscriptions.insert((id, wanted.filter.clone()));
@@ -341,6 +355,7 @@ impl ShardState {
             });
             if let Some(options) = former {
                 self.forget_filter(id, filter, options.qos);
+                self.subscription_bytes -= subscription_bytes(filter);
                 self.dirty.subscriptions.insert((id, filter.clone()));
             }
             existed.push(former.is_some());

@@ -21,3 +21,13 @@ pub(crate) fn any_filter() -> impl Strategy<Value = Filter> {
         levels.join("/").parse().ok()
     })
 }
+
+/// Returns the shortest time of five runs. Tests compare two such times, so that the load of the machine does not matter.
+pub(crate) fn fastest(mut work: impl FnMut()) -> std::time::Duration {
+    let run = |_| {
+        let began = std::time::Instant::now();
+        work();
+        began.elapsed()
+    };
+    (0..5).map(run).min().unwrap()
+}

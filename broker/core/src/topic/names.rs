@@ -147,15 +147,13 @@ fn step(filter: &[u8], name: &[u8]) -> Step {
                 last_plus = Some(start + level.len());
                 (filter_rest, name_rest) = (filter, rest);
             }
-            (Some((wanted, filter)), Some((level, rest))) => {
-                let prefix = name.get(..start).unwrap_or_default();
-                let target = Key::of([prefix, wanted].concat().into());
-                match target.cmp(&Key::of([prefix, level].concat().into())) {
-                    Ordering::Equal => (filter_rest, name_rest) = (filter, rest),
-                    Ordering::Greater => return Step::To(target),
-                    Ordering::Less => return last_plus.map_or(Step::End, |end| past(name, end)),
+            (Some((wanted, filter)), Some((level, rest))) => match wanted.cmp(level) {
+                Ordering::Equal => (filter_rest, name_rest) = (filter, rest),
+                Ordering::Greater => {
+                    return Step::To(Key::of([name.get(..start).unwrap_or_default(), wanted].concat().into()));
                 }
-            }
+                Ordering::Less => return last_plus.map_or(Step::End, |end| past(name, end)),
+            },
         }
     }
 }
@@ -169,8 +167,18 @@ fn past(name: &[u8], end: usize) -> Step {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::any::{any_filter, any_name};
+    use super::super::any::{any_filter, any_name, fastest};
     use super::*;
+
+    #[test]
+    fn the_time_to_compare_a_name_grows_with_its_levels_and_no_faster() {
+        let time = |levels: usize| {
+            let name = "/".repeat(levels);
+            fastest(|| assert!(matches!(step(name.as_bytes(), name.as_bytes()), Step::Match)))
+        };
+        let (short, long) = (time(100), time(2000));
+        assert!(long < short * 100, "{long:?} against {short:?}");
+    }
 
     proptest! {
         #[test]

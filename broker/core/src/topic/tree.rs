@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Filter, Name, split_level};
+use super::{Filter, Name, levels, split_level};
 
 const ROOT: usize = 0;
 
@@ -31,6 +31,8 @@ struct Node<K, V> {
     label: Box<[u8]>,
     /// Children, by the first level of their label.
     literal: HashMap<Box<[u8]>, usize>,
+    /// No key of `literal` is longer, in bytes. A longer level of a name need not be hashed.
+    longest: usize,
     /// Child whose label begins with `+`.
     plus: Option<usize>,
     /// Values of the filter that ends at this node.
@@ -45,6 +47,7 @@ impl<K, V> Node<K, V> {
             parent,
             label: label.into(),
             literal: HashMap::new(),
+            longest: 0,
             plus: None,
             exact: BTreeMap::new(),
             below: BTreeMap::new(),
@@ -59,6 +62,7 @@ impl<K, V> Node<K, V> {
         if level == b"+" {
             self.plus = Some(child);
         } else {
+            self.longest = self.longest.max(level.len());
             self.literal.insert(level.into(), child);
         }
     }
@@ -150,9 +154,14 @@ impl<K: Ord, V> Tree<K, V> {
     /// Calls `visit` for every value whose filter matches `name`. A key with several matching filters is visited once
     /// for each.
     pub fn matches<'a>(&'a self, name: &Name, mut visit: impl FnMut(&'a K, &'a V)) {
+        if self.is_empty() {
+            return;
+        }
         let mut visit_all = |values: &'a BTreeMap<K, V>| values.iter().for_each(|(key, value)| visit(key, value));
+        // Split once: thousands of nodes may look at the same level, which may be long.
+        let levels: Vec<&[u8]> = name.levels().collect();
         // Each node is reached by one path of levels, so it is visited at most once.
-        let mut open = vec![(ROOT, Some(name.as_bytes()))];
+        let mut open = vec![(ROOT, levels.as_slice())];
         while let Some((at, rest)) = open.pop() {
             let node = self.node(at);
             // Filters that begin with a wildcard are children of the root [MQTT-4.7.2-1].
@@ -160,13 +169,13 @@ impl<K: Ord, V> Tree<K, V> {
             if wildcards {
                 visit_all(&node.below);
             }
-            let Some(rest) = rest else {
+            let Some(&level) = rest.first() else {
                 visit_all(&node.exact);
                 continue;
             };
-            let literal = node.literal.get(split_level(rest).0).copied();
+            let literal = if level.len() <= node.longest { node.literal.get(level).copied() } else { None };
             for child in literal.into_iter().chain(node.plus.filter(|_| wildcards)) {
-                if let Ok(rest) = follow(&self.node(child).label, rest) {
+                if let Some(rest) = follow(&self.node(child).label, rest) {
                     open.push((child, rest));
                 }
             }
@@ -281,22 +290,16 @@ fn split_common<'a>(label: &[u8], path: &'a [u8]) -> (usize, bool, Option<&'a [u
     (common, label_rest.is_some(), path_rest)
 }
 
-/// The levels of the name differ from those of the label.
-struct Differs;
-
-/// Matches the levels of a label with the beginning of a name and returns the rest of the name.
-fn follow<'a>(label: &[u8], name: &'a [u8]) -> Result<Option<&'a [u8]>, Differs> {
-    let mut label_rest = Some(label);
-    let mut name_rest = Some(name);
-    while let Some(label) = label_rest {
-        let ((level, label), (name, rest)) = (split_level(label), split_level(name_rest.ok_or(Differs)?));
-        if level != b"+" && level != name {
-            return Err(Differs);
+/// Matches the levels of a label with the first levels of a name, and returns the others; `None` if they differ.
+fn follow<'a, 'b>(label: &[u8], mut name: &'a [&'b [u8]]) -> Option<&'a [&'b [u8]]> {
+    for wanted in levels(label) {
+        let (level, rest) = name.split_first()?;
+        if wanted != b"+" && wanted != *level {
+            return None;
         }
-        label_rest = label;
-        name_rest = rest;
+        name = rest;
     }
-    Ok(name_rest)
+    Some(name)
 }
 
 #[cfg(test)]
@@ -305,7 +308,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::any::{any_filter, any_name};
+    use super::super::any::{any_filter, any_name, fastest};
     use super::*;
 
     fn matched(tree: &Tree<u8, u32>, name: &Name) -> Vec<(u8, u32)> {
@@ -380,6 +383,23 @@ mod tests {
             prop_assert!(tree.is_empty());
             prop_assert_eq!(tree.free.len() + 1, tree.nodes.len());
         }
+    }
+
+    #[test]
+    fn a_long_level_is_read_once_however_many_filters_lead_to_it() {
+        let mut tree = Tree::new();
+        for bits in 0..2048 {
+            let path: String = (0..11).map(|level| if bits >> level & 1 == 0 { "a/" } else { "+/" }).collect();
+            for last in ["+", "b"] {
+                tree.insert(&format!("{path}{last}").parse().unwrap(), 0, bits);
+            }
+        }
+        let time = |length: usize| {
+            let name = ("a/".repeat(11) + &"x".repeat(length)).parse().unwrap();
+            fastest(|| assert_eq!(matched(&tree, &name).len(), 2048))
+        };
+        let (short, long) = (time(1), time(65_000));
+        assert!(long < short * 10, "{long:?} against {short:?}");
     }
 
     #[test]

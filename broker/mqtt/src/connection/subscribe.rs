@@ -12,6 +12,9 @@ use super::open::Connection;
 use super::replies::{Order, Reply};
 use crate::session::{Session, Sessions, Subscription};
 
+/// Filters that one packet may always name; more if a session may have more. A packet of 256 KiB has room for 65,000 equal ones.
+const FILTERS_PER_PACKET: usize = 10_000;
+
 impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe, size: usize) -> Result<(), Ending> {
         let packet_id = subscribe.packet_id;
@@ -21,7 +24,11 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let (mut refused, mut why) = (Vec::with_capacity(subscribe.subscriptions.len()), None);
         let mut admitted = Vec::with_capacity(subscribe.subscriptions.len());
         for wanted in &subscribe.subscriptions {
-            let refusal = self.refuse_subscription(wanted, &mut why)?;
+            let refusal = if admitted.len() < self.max_filters_per_packet() {
+                self.refuse_subscription(wanted, &mut why)?
+            } else {
+                Some(ReasonCode::QuotaExceeded)
+            };
             refused.push(refusal);
             if refusal.is_none() {
                 admitted.push(self.remember(wanted, identifier));
@@ -36,6 +43,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let reply = done.map(move |granted| Reply::SubAck(packet_id, merge(refused, granted), why));
         self.replies.push(Order::Subscription, size, reply);
         Ok(())
+    }
+
+    fn max_filters_per_packet(&self) -> usize {
+        self.context.limits().max_subscriptions.max(FILTERS_PER_PACKET)
     }
 
     /// Returns the reason code if the filter is refused. Sets `why` if it is the first one that the rules deny.
@@ -85,6 +96,14 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe, size: usize) -> Result<(), Ending> {
         let packet_id = unsubscribe.packet_id;
         self.packet_ids.request(packet_id)?;
+        // UNSUBACK of MQTT 3.1.1 cannot refuse a filter, and that of MQTT 5 has no code for a quota.
+        if unsubscribe.filters.len() > self.max_filters_per_packet() {
+            return Err(Ending::told(
+                Closed::ProtocolError,
+                ReasonCode::QuotaExceeded,
+                "UNSUBSCRIBE has too many filters",
+            ));
+        }
         let size = size + unsubscribe.filters.len() * size_of::<MqttStr>();
         for filter in &unsubscribe.filters {
             self.filters.remove(filter);

@@ -109,6 +109,11 @@ pub(crate) fn text(value: &str) -> MqttStr {
     MqttStr::new(value).unwrap_or_default()
 }
 
+/// Returns the bytes that a delivery is charged: its message, and the identifiers of all subscriptions that matched.
+pub(crate) fn delivery_size(delivery: &covey_mqtt::session::Delivery) -> usize {
+    size(&delivery.message) + size_of_val(delivery.subscription_identifiers.as_slice())
+}
+
 #[cfg(test)]
 mod tests {
     use covey_codec::packet::PublishProperties;

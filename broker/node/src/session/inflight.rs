@@ -125,7 +125,7 @@ impl Queue {
     /// # Errors
     /// Returns [`Full`] if the message does not fit.
     pub(crate) fn push(&mut self, delivery: Box<Delivery>) -> Result<(), Full> {
-        let size = message::size(&delivery.message);
+        let size = message::delivery_size(&delivery);
         if self.waiting.len() >= QUEUE_MESSAGES || (self.bytes + size > QUEUE_BYTES && !self.waiting.is_empty()) {
             return Err(Full);
         }
@@ -139,7 +139,7 @@ impl Queue {
         let mut events = Vec::new();
         while self.may_send() {
             let Some(mut delivery) = self.waiting.pop_front() else { break };
-            let size = message::size(&delivery.message);
+            let size = message::delivery_size(&delivery);
             self.bytes -= size;
             delivery.packet_id = self.free_packet();
             if let Some(packet) = delivery.packet_id {

@@ -98,7 +98,7 @@ impl LocalSession {
 
     /// Takes room in the backlog for a message that must not be dropped. Returns `false` if the connection is closed for it.
     fn admit(&self, delivery: &mut Delivery) -> bool {
-        delivery.room = self.backlog.admit(message::size(&delivery.message));
+        delivery.room = self.backlog.admit(message::delivery_size(delivery));
         if delivery.room.is_none() {
             self.close(Close::MemoryLimit);
         }
@@ -118,7 +118,7 @@ impl LocalSession {
 
     /// Sends a QoS 0 message if there is room; returns whether there was.
     pub(super) fn send_qos0(&self, mut delivery: Box<Delivery>) -> bool {
-        delivery.room = self.backlog.admit_qos0(message::size(&delivery.message));
+        delivery.room = self.backlog.admit_qos0(message::delivery_size(&delivery));
         delivery.room.is_some() && self.offer(Event::Deliver(delivery), RESERVED_SLOTS)
     }
 

@@ -5,23 +5,30 @@ use std::sync::Arc;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
-use covey_core::subscriptions::{Match, Options, QosCounts, matching};
+use covey_core::subscriptions::{Match, Options, QosCounts, matching, route_bytes, subscription_bytes};
 use covey_core::topic::{Filter, Name, Tree};
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::Status;
+use tracing::warn;
 
 use super::wire::FromTransient;
+use crate::channel::tell;
 use crate::frame;
+
+/// Bytes of filters from which a frame is full; below the limit of a message between nodes.
+const MAX_FRAME_BYTES: usize = 16 << 20;
 
 /// Stream to a node that follows the filters.
 type Follower = mpsc::UnboundedSender<Result<Frame, Status>>;
 
 /// Subscriptions of the transient sessions here. Changes are sent to all followers in the order in which they are
 /// made.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Filters {
+    /// Most bytes that the subscriptions may be charged. Every other node holds their filters too.
+    limit: u64,
     state: Mutex<State>,
 }
 
@@ -36,13 +43,32 @@ struct State {
     tree: Tree<ConnectionId, Options>,
     /// Subscriptions per filter, counted by QoS.
     counts: HashMap<Box<str>, QosCounts>,
+    /// Bytes that the subscriptions and their filters are charged.
+    bytes: u64,
+    /// True from a refusal until a quarter of the limit is free again.
+    is_refusal_logged: bool,
     /// Streams that receive the changes; closed ones are removed at the next change.
     followers: Vec<Follower>,
 }
 
 impl Filters {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self::default())
+    /// Returns an empty set, whose subscriptions may be charged `limit` bytes.
+    pub(crate) fn new(limit: u64) -> Arc<Self> {
+        Arc::new(Self { limit, state: Mutex::default() })
+    }
+
+    /// Returns whether one more subscription fits, also if its filter is new.
+    pub(crate) fn has_room_for(&self, filter: &str) -> bool {
+        let (mut state, limit) = (self.state.lock(), self.limit);
+        let has_room = state.bytes + subscription_bytes(filter) + route_bytes(filter) <= limit;
+        state.is_refusal_logged &= state.bytes > limit / 4 * 3;
+        if !has_room && !std::mem::replace(&mut state.is_refusal_logged, true) {
+            warn!(
+                limit,
+                "the subscriptions of transient sessions are at their limit, and new ones get 0x97; raise the memory limit"
+            );
+        }
+        has_room
     }
 
     /// Starts an epoch of this node: subscriptions, changes and followers of the former one are dropped.
@@ -54,8 +80,16 @@ impl Filters {
     /// received from it.
     pub(crate) fn follow(&self, received: u64, follower: Follower) {
         let mut state = self.state.lock();
-        let filters =
-            state.counts.iter().filter_map(|(filter, counts)| Some((filter.clone(), counts.highest()?))).collect();
+        let (mut filters, mut bytes) = (Vec::new(), 0);
+        for (filter, counts) in &state.counts {
+            if bytes >= MAX_FRAME_BYTES {
+                tell(&follower, Ok(frame::encode(&FromTransient::StatePart(std::mem::take(&mut filters)))));
+                bytes = 0;
+            }
+            // Its length and its QoS take up to four bytes.
+            bytes += filter.len() + 4;
+            filters.extend(counts.highest().map(|qos| (filter.clone(), qos)));
+        }
         let frame = FromTransient::State { epoch: state.epoch, change: state.change, filters, received };
         if follower.send(Ok(frame::encode(&frame))).is_ok() {
             state.followers.push(follower);
@@ -98,6 +132,10 @@ impl State {
             counts.remove(qos);
         }
         let after = counts.highest();
+        let charge = |subscription: Option<QoS>, route: Option<QoS>| {
+            subscription.map_or(0, |_| subscription_bytes(&filter)) + route.map_or(0, |_| route_bytes(&filter))
+        };
+        self.bytes = self.bytes + charge(plus, after) - charge(minus, before);
         if after.is_none() {
             self.counts.remove(&filter);
         }

@@ -205,6 +205,8 @@ impl Outgoing {
         stream.to.send(hello).map_err(closed)?;
         let mut tick = tokio::time::interval(ping);
         self.state.lock().heard = clock::now();
+        // Not used before they are complete: this node may hold a lease and match publishes meanwhile.
+        let mut parts = Vec::new();
         loop {
             let frame = tokio::select! {
                 frame = stream.from.next() => frame.ok_or_else(|| Status::cancelled("the stream ended"))??,
@@ -218,7 +220,9 @@ impl Outgoing {
             };
             self.state.lock().heard = clock::now();
             match frame::decode(&frame)? {
-                FromTransient::State { epoch: theirs, change, filters, received } => {
+                FromTransient::StatePart(filters) => parts.extend(filters),
+                FromTransient::State { epoch: theirs, change, mut filters, received } => {
+                    filters.extend(std::mem::take(&mut parts));
                     self.on_state(Epochs { ours: Some(epoch), theirs }, filters, received, &stream.to);
                     stream.to.send(frame::encode(&ToTransient::Known(change))).map_err(closed)?;
                 }

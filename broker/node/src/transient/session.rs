@@ -13,9 +13,11 @@ use covey_types::ConnectionId;
 use super::filters::Filters;
 use crate::session::{Full, Queue};
 
-/// Topics of live copies that are remembered for a subscription that awaits retained messages. They matter until this node has
+/// Topics of live copies that are remembered while subscriptions await retained messages. They matter until this node has
 /// applied the writes, after which it does not read the messages that they replace.
 const LIVE_COPIES: usize = 1000;
+/// Most bytes of those topics.
+const LIVE_COPY_BYTES: usize = 1 << 20;
 /// Requests for retained messages above which a repeated SUBSCRIBE joins the one before it.
 const MAX_REQUESTS: usize = 1000;
 
@@ -32,6 +34,8 @@ pub(crate) struct TransientSession {
     subscriptions: BTreeMap<MqttStr, Filter>,
     /// Subscriptions that await retained messages.
     awaiting: BTreeMap<MqttStr, Awaiting>,
+    /// Live copies that were delivered meanwhile.
+    live: LiveCopies,
     /// Number of the last SUBSCRIBE that asked for retained messages.
     last_request: u64,
     /// Requests whose retained messages can be read, by their place in the queue.
@@ -56,8 +60,6 @@ pub(crate) struct Request {
 struct Awaiting {
     /// Its filter.
     filter: Filter,
-    /// Live copies that were delivered meanwhile: highest retained index of each topic, and the last request before it.
-    live: BTreeMap<Box<str>, (u64, u64)>,
     /// Numbers of the SUBSCRIBEs that ask for them: each gets its own copies ([MQTT-3.8.4-3]).
     requests: BTreeSet<u64>,
     /// Places of those that are in the queue.
@@ -86,10 +88,33 @@ pub(crate) enum Admission {
     Unwanted,
 }
 
-impl Awaiting {
+/// The newest live copies of retained messages.
+#[derive(Debug, Default)]
+struct LiveCopies {
+    /// By topic: the highest retained index, and the number of the last request before that copy.
+    topics: BTreeMap<Box<str>, (u64, u64)>,
+    /// Bytes of the topics.
+    bytes: usize,
+}
+
+impl LiveCopies {
+    fn note(&mut self, topic: &str, index: u64, last_request: u64) {
+        let known = self.topics.entry(topic.into()).or_insert_with(|| {
+            self.bytes += topic.len();
+            (0, 0)
+        });
+        *known = (*known).max((index, last_request));
+        while (self.topics.len() > LIVE_COPIES || self.bytes > LIVE_COPY_BYTES)
+            && let Some(oldest) = self.topics.iter().min_by_key(|(_, known)| **known).map(|(topic, _)| topic.clone())
+        {
+            self.bytes -= oldest.len();
+            self.topics.remove(&oldest);
+        }
+    }
+
     /// Returns whether a live copy of the topic was delivered since the request that is as new as the message.
-    fn has_live_copy(&self, request: &Request, found: &Publication) -> bool {
-        let known = self.live.get(&found.topic);
+    fn replaces(&self, request: &Request, found: &Publication) -> bool {
+        let known = self.topics.get(&found.topic);
         known.is_some_and(|(index, before)| Some(*index) >= found.retained_index && *before >= request.number)
     }
 }
@@ -103,6 +128,7 @@ impl TransientSession {
             receiving: BTreeSet::new(),
             subscriptions: BTreeMap::new(),
             awaiting: BTreeMap::new(),
+            live: LiveCopies::default(),
             last_request: 0,
             requests: BTreeMap::new(),
             is_sending: false,
@@ -119,7 +145,7 @@ impl TransientSession {
         self.receiving.remove(&packet)
     }
 
-    /// Adds or replaces a subscription. Returns `None` if the session has `limit` subscriptions.
+    /// Adds or replaces a subscription. Returns `None` if the session has `limit` subscriptions, or the node has no room.
     pub(crate) fn subscribe(
         &mut self,
         filters: &Filters,
@@ -128,7 +154,8 @@ impl TransientSession {
         options: Options,
         limit: usize,
     ) -> Option<Granted> {
-        if self.subscriptions.len() >= limit && !self.subscriptions.contains_key(text) {
+        if !self.subscriptions.contains_key(text) && (self.subscriptions.len() >= limit || !filters.has_room_for(text))
+        {
             return None;
         }
         let (change, is_new) = filters.insert(filter, self.connection, options);
@@ -156,7 +183,6 @@ impl TransientSession {
         self.last_request += 1;
         let awaiting = self.awaiting.entry(wanted.filter.clone()).or_insert_with(|| Awaiting {
             filter: filter.clone(),
-            live: BTreeMap::new(),
             requests: BTreeSet::new(),
             places: BTreeSet::new(),
         });
@@ -207,7 +233,7 @@ impl TransientSession {
         let awaiting = self.awaiting.get(&request.wanted.filter);
         match awaiting.filter(|awaiting| awaiting.requests.contains(&request.number)) {
             None => Admission::Unwanted,
-            Some(awaiting) if awaiting.has_live_copy(request, found) => Admission::Outdated,
+            Some(_) if self.live.replaces(request, found) => Admission::Outdated,
             Some(_) if self.queue.has_room() => Admission::Send,
             Some(_) => Admission::Wait,
         }
@@ -221,6 +247,9 @@ impl TransientSession {
                 self.awaiting.remove(&request.wanted.filter);
             }
         }
+        if self.awaiting.is_empty() {
+            self.live = LiveCopies::default();
+        }
     }
 
     /// Ends all requests: the connection has ended.
@@ -231,16 +260,8 @@ impl TransientSession {
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
     pub(crate) fn note_live_copy(&mut self, name: &Name, index: u64) {
-        for Awaiting { filter, live, .. } in self.awaiting.values_mut() {
-            if filter.matches(name) {
-                let known = live.entry(name.as_str().into()).or_default();
-                *known = (*known).max((index, self.last_request));
-                if live.len() > LIVE_COPIES
-                    && let Some(oldest) = live.iter().min_by_key(|(_, known)| **known).map(|(topic, _)| topic.clone())
-                {
-                    live.remove(&oldest);
-                }
-            }
+        if self.awaiting.values().any(|awaiting| awaiting.filter.matches(name)) {
+            self.live.note(name.as_str(), index, self.last_request);
         }
     }
 
@@ -314,7 +335,7 @@ mod tests {
 
     #[test]
     fn an_older_retained_copy_never_follows_a_newer_live_one() {
-        let filters = Filters::new();
+        let filters = Filters::new(u64::MAX);
         let (mut session, _, request) = subscribed(&filters, "a/+");
         // Live copies of two publishers arrive in another order than the retained group stored them.
         session.note_live_copy(&"a/b".parse().unwrap(), 9);
@@ -326,8 +347,18 @@ mod tests {
     }
 
     #[test]
+    fn live_copies_are_bounded_in_bytes() {
+        let filters = Filters::new(u64::MAX);
+        let (mut session, _, request) = subscribed(&filters, "#");
+        let topic = |index: u64| format!("{index}{}", "x".repeat(60_000));
+        (1..=100).for_each(|index| session.note_live_copy(&topic(index).parse().unwrap(), index));
+        let admit = |index| session.admit_retained(&request, &retained(&topic(index), index));
+        assert_eq!([admit(50), admit(100)], [Admission::Send, Admission::Outdated]);
+    }
+
+    #[test]
     fn each_subscribe_gets_its_copies() {
-        let filters = Filters::new();
+        let filters = Filters::new(u64::MAX);
         let (mut session, _, first) = subscribed(&filters, "a");
         let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
         session.end_request(&first);
@@ -337,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_repeated_subscribe_gets_what_came_live_before_it() {
-        let filters = Filters::new();
+        let filters = Filters::new(u64::MAX);
         let (mut session, _, first) = subscribed(&filters, "a");
         session.note_live_copy(&"a".parse().unwrap(), 8);
         let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
@@ -347,7 +378,7 @@ mod tests {
 
     #[test]
     fn one_task_serves_all_requests_and_their_number_is_bounded() {
-        let filters = Filters::new();
+        let filters = Filters::new(u64::MAX);
         let (mut session, _, first) = subscribed(&filters, "a");
         assert!(session.queue_requests(vec![first]));
         for _ in 0..2 * MAX_REQUESTS {
@@ -365,7 +396,7 @@ mod tests {
 
     #[test]
     fn a_retained_message_waits_until_it_can_be_sent_at_once() {
-        let filters = Filters::new();
+        let filters = Filters::new(u64::MAX);
         let (mut session, text, request) = subscribed(&filters, "a");
         let message = message::decode(
             &message::encode(&Message {
@@ -390,7 +421,7 @@ mod tests {
 
     #[test]
     fn a_removed_subscription_awaits_nothing_and_leaves_room() {
-        let filters = Filters::new();
+        let filters = Filters::new(u64::MAX);
         let (mut session, text, request) = subscribed(&filters, "a");
         session.queue_requests(vec![request.clone()]);
         let (other, filter) = (MqttStr::new("b").unwrap(), "b".parse().unwrap());

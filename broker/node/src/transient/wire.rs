@@ -69,4 +69,7 @@ pub(crate) enum FromTransient {
     Receipt { number: u64, matched: u32 },
     /// Answer to [`ToTransient::Sync`].
     Synced(u64),
+    /// Filters that do not fit into [`State`](Self::State); they come before it. Earlier versions cannot read this frame, nor
+    /// a `State` of that size.
+    StatePart(Vec<(Box<str>, QoS)>),
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use covey_codec::{QoS, ReasonCode};
-use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions};
+use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
 
@@ -159,4 +159,54 @@ async fn the_longest_topic_is_a_filter_and_a_retained_topic_also_after_a_restart
     let mut reader = cluster.connect(0, "reader", 0).await;
     reader.session.subscribe(vec![filter(&topics[1])]).await;
     assert_eq!(receive(&mut reader).await.0, "retained");
+}
+
+/// A message between nodes has at most 20 MiB.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_starts_learns_more_transient_filters_than_one_message_holds() {
+    let mut cluster = TestCluster::configured(3, |config| config.mqtt.max_buffered_bytes = 1 << 30).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    let topic = |client: usize, number: usize| format!("{client}/{number}/{}", "x".repeat(65_000));
+    let mut subscribers = Vec::new();
+    for client in 0..21 {
+        let subscriber = cluster.connect(0, &client.to_string(), 0).await;
+        let filters = (0..16).map(|number| Subscription { retain_handling: 2, ..filter(&topic(client, number)) });
+        assert_eq!(subscriber.session.subscribe(filters.collect()).await, [ReasonCode::GrantedQos1; 16]);
+        subscribers.push(subscriber);
+    }
+    cluster.stop(1).await;
+    cluster.start(1).await;
+    cluster.all_serve().await;
+    let publisher = cluster.admitted(1, "publisher").await;
+    for (client, subscriber) in subscribers.iter_mut().enumerate() {
+        assert_eq!(publisher.session.publish(message(&topic(client, 7), "1"), None).await, Published::Accepted);
+        assert_eq!(receive(subscriber).await.0, "1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_ones_are_not() {
+    let mut cluster = TestCluster::configured(1, |config| {
+        config.cluster.shards = 1;
+        config.mqtt.max_buffered_bytes = 1 << 20;
+    })
+    .await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+    let wanted = |number: usize| filter(&format!("{number}/{}", "x".repeat(50_000)));
+    for (client, expiry) in [("transient", 0), ("durable", 600)] {
+        let session = cluster.connect(0, client, expiry).await;
+        let subscribe = async |wanted| session.session.subscribe(wanted).await;
+        let codes = subscribe((0..16).map(wanted).collect()).await;
+        assert_eq!([codes[0], codes[15]], [ReasonCode::GrantedQos1, ReasonCode::QuotaExceeded], "{client}");
+        assert_eq!(subscribe(vec![wanted(0)]).await, [ReasonCode::GrantedQos1], "{client}");
+        if expiry > 0 {
+            let share = filter(&format!("$share/g/{}", wanted(16).filter));
+            assert_eq!(subscribe(vec![share]).await, [ReasonCode::QuotaExceeded]);
+        }
+        session.session.unsubscribe((0..16).map(|number| wanted(number).filter).collect()).await;
+        assert_eq!(subscribe(vec![wanted(15)]).await, [ReasonCode::GrantedQos1], "{client}");
+    }
 }

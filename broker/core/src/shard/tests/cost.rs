@@ -129,3 +129,34 @@ fn a_subscribe_or_a_claim_writes_no_other_subscriptions() {
     }
     assert_eq!(ShardState::restore(shard.rows).unwrap().routes().count(), 400);
 }
+
+/// Subscribes to 256 filters that all match the topics below `a/a/a/a/a/a/a/a`.
+fn subscribe_overlapping(shard: &mut Shard, owner: OwnerEpoch) {
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: Some(7) };
+    let filter =
+        |bits: u8| (0..8).map(|level| if bits >> level & 1 == 0 { "a/" } else { "+/" }).collect::<String>() + "#";
+    let wanted = |bits| Subscription { filter: filter(bits).into(), options, retained: WantRetained::Always };
+    shard.apply(Operation::Subscribe { client: "c".into(), owner, subscriptions: (0..=255).map(wanted).collect() });
+}
+
+#[test]
+fn the_live_copies_of_a_session_are_bounded_in_bytes() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim_roomy(1);
+    subscribe_overlapping(&mut shard, owner);
+    let topic = "a/".repeat(8) + &"x".repeat(60_000);
+    let publication = Publication { retained_index: Some(1), ..publication(&topic, String::new()) };
+    let (_, bytes) = shard.cost(vec![Operation::Enqueue(Enqueue { sender: sender(9, 1), publication })]);
+    assert!(bytes < 2 << 20, "{bytes}");
+    assert!(shard.state.session_of("c").unwrap().1.inbox.has_missed(), "the readings that were given up are counted");
+    assert_eq!(shard.queued("c").len(), 1, "the live copy is not affected");
+}
+
+#[test]
+fn a_queue_is_charged_for_subscription_identifiers() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim_roomy(1);
+    subscribe_overlapping(&mut shard, owner);
+    shard.publish(&"a/".repeat(8));
+    assert!(shard.state.session_of("c").unwrap().1.inbox.bytes() > 256 * 4);
+}

@@ -393,6 +393,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         (1_u64..3, 1_u64..3)
             .prop_map(|(node, epoch)| Operation::NodeDown { node: NodeId::new(node), epoch: NodeEpoch::new(epoch) }),
         (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
+        (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
         share::any_operation(),
     ]
 }
@@ -403,7 +404,7 @@ fn view(state: &ShardState) -> String {
     let shares: Vec<_> = state.shares().collect();
     let routes: Vec<_> = state.routes().collect();
     let wills: Vec<_> = state.wills().collect();
-    format!("{} {sessions:?} {shares:?} {routes:?} {wills:?}", state.time())
+    format!("{} {sessions:?} {shares:?} {routes:?} {wills:?} {}", state.time(), state.subscription_bytes())
 }
 
 proptest! {

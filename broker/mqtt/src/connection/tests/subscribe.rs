@@ -197,3 +197,13 @@ async fn a_deleted_user_is_disconnected_and_refused() {
         other.ping().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_packet_names_a_bounded_number_of_filters_also_if_they_are_all_the_same() {
+    let bench = Bench::with(Limits { max_packet_size: 1 << 20, ..limits() });
+    let mut client = bench.connect(V5).await;
+    client.send(subscribe(1, &vec![("a", QoS::AtMostOnce); 10_001])).await;
+    assert_eq!(client.suback().await.reasons[9_999..], [ReasonCode::Success, ReasonCode::QuotaExceeded]);
+    client.send(unsubscribe(2, &vec!["a"; 10_001])).await;
+    client.expect_end(ReasonCode::QuotaExceeded).await;
+}

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use covey_core::shard::{Enqueue, Entry, Operation, Outcome};
+use covey_core::shard::{Entry, Operation, Outcome};
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, OwnerEpoch};
 use futures::future::BoxFuture;
@@ -30,7 +30,7 @@ pub(super) enum Waiter {
     None,
     /// A `ToShard::Call`.
     Call { link: LinkId, id: u64 },
-    /// A `ToShard::Enqueue`.
+    /// A `ToShard::Publish`, or its repetition as `ToShard::Enqueue`.
     Enqueue { link: LinkId, number: u64 },
     /// A SUBSCRIBE or UNSUBSCRIBE, whose outcome is sent when the routes of `filters` are confirmed.
     Subscribe { link: LinkId, id: u64, client: Box<str>, owner: OwnerEpoch, filters: Vec<Box<str>> },
@@ -47,8 +47,8 @@ pub(super) type Completed = Option<Vec<(Waiter, Outcome)>>;
 
 /// Operations that wait, and entries in flight. The windows of the nodes bound the queue.
 pub(super) struct Batch {
-    /// Operations that are not proposed yet.
-    queue: VecDeque<(Operation, Waiter)>,
+    /// Operations that are not proposed yet, each with the bytes that it is charged.
+    queue: VecDeque<(Operation, Waiter, usize)>,
     /// Bytes of the queue.
     bytes: usize,
     /// Entries in flight, oldest first.
@@ -84,14 +84,21 @@ impl Batch {
 
     /// Queues an operation. It is proposed by the next [`propose`](Self::propose).
     pub(super) fn push(&mut self, operation: Operation, waiter: Waiter) {
-        self.bytes += size(&operation);
-        self.queue.push_back((operation, waiter));
+        self.push_with_outcome(operation, waiter, 0);
+    }
+
+    /// Queues an operation whose outcome has about this many bytes. Every replica holds the outcomes of an entry at once.
+    pub(super) fn push_with_outcome(&mut self, operation: Operation, waiter: Waiter, outcome_bytes: usize) {
+        let bytes = size(&operation) + outcome_bytes;
+        self.bytes += bytes;
+        self.queue.push_back((operation, waiter, bytes));
     }
 
     /// Queues an operation before those that wait.
     pub(super) fn push_first(&mut self, operation: Operation, waiter: Waiter) {
-        self.bytes += size(&operation);
-        self.queue.push_front((operation, waiter));
+        let bytes = size(&operation);
+        self.bytes += bytes;
+        self.queue.push_front((operation, waiter, bytes));
     }
 
     /// Proposes entries from the queue, as far as the pipeline allows.
@@ -101,19 +108,7 @@ impl Batch {
             if self.in_flight.len() >= if full { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM } {
                 return;
             }
-            let (mut operations, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while let Some((operation, _)) = self.queue.front() {
-                let size = size(operation);
-                if operations.len() >= MAX_OPERATIONS || (bytes > 0 && bytes + size > MAX_BYTES) {
-                    break;
-                }
-                if let Some((operation, waiter)) = self.queue.pop_front() {
-                    bytes += size;
-                    operations.push(operation);
-                    waiters.push(waiter);
-                }
-            }
-            self.bytes = self.bytes.saturating_sub(bytes);
+            let (operations, waiters) = self.take_entry();
             let entry = Entry { time: self.time(), operations }.encode();
             self.proposed.push_back(Instant::now());
             let proposed = raft.propose(group, entry);
@@ -123,6 +118,21 @@ impl Batch {
                 Some(waiters.into_iter().zip(outcomes).collect())
             }));
         }
+    }
+
+    /// Takes the operations of one entry from the queue.
+    fn take_entry(&mut self) -> (Vec<Operation>, Vec<Waiter>) {
+        let (mut operations, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while operations.len() < MAX_OPERATIONS
+            && let Some((operation, waiter, size)) =
+                self.queue.pop_front_if(|(.., size)| bytes == 0 || bytes + *size <= MAX_BYTES)
+        {
+            bytes += size;
+            operations.push(operation);
+            waiters.push(waiter);
+        }
+        self.bytes -= bytes;
+        (operations, waiters)
     }
 
     /// Returns the result of the oldest entry in flight; pending while there is none.
@@ -142,19 +152,23 @@ impl Batch {
     }
 }
 
-/// Returns the bytes that an operation is charged, estimated without encoding it.
+/// Returns the bytes of an operation in an entry.
 fn size(operation: &Operation) -> usize {
-    match operation {
-        Operation::Enqueue(Enqueue { publication, .. }) => publication.body.len() + publication.topic.len() + 64,
-        Operation::Subscribe { subscriptions, .. } => {
-            subscriptions.iter().map(|wanted| wanted.filter.len() + 32).sum::<usize>() + 64
-        }
-        Operation::Unsubscribe { filters, .. } => filters.iter().map(|filter| filter.len() + 8).sum::<usize>() + 64,
-        Operation::DeliverRetained { messages, .. } => messages.iter().map(|message| message.body.len() + 64).sum(),
-        Operation::Join(join) => join.share.len() + 128,
-        Operation::Leave { share: text, .. } | Operation::HasSubscription { filter: text, .. } => text.len() + 64,
-        Operation::Claim(claim) => claim.will.as_ref().map_or(0, |will| will.body.len()) + 128,
-        Operation::DropExpired { sequences, .. } => sequences.len() * 8 + 64,
-        _ => 64,
+    // Counting does not fail. If it did, the operation would get an entry of its own.
+    postcard::experimental::serialized_size(operation).unwrap_or(MAX_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_is_bounded_by_the_bytes_of_its_operations_and_of_their_outcomes() {
+        let mut batch = Batch::new(0);
+        let (client, owner, filter) = (Box::from("c"), OwnerEpoch::FIRST, "x".repeat(60_000).into());
+        let empty_slice = Operation::DeliverRetained { client, owner, filter, messages: Vec::new(), last: true };
+        (0..20).for_each(|_| batch.push(empty_slice.clone(), Waiter::None));
+        (0..2).for_each(|_| batch.push_with_outcome(Operation::Sweep, Waiter::None, MAX_BYTES));
+        assert_eq!([(); 5].map(|()| batch.take_entry().0.len()), [17, 3, 1, 1, 0]);
     }
 }

@@ -1,4 +1,4 @@
-//! Frames of nodes.
+//! Handles the frames that nodes send to a shard's leader: queues operations for the next entry, and delivers QoS 0 at once.
 
 use std::mem::take;
 
@@ -13,7 +13,7 @@ use super::{Leader, Term, drop_link, flush_acknowledgements, note_acknowledged, 
 use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
 use crate::shard::wire::{Acknowledgement, FromShard, HeldSession, ToShard};
-use crate::window::admit_qos0;
+use crate::window::{admit_qos0, frames_for};
 
 impl Leader {
     pub(super) fn on_frame(&self, term: &mut Term, link: LinkId, frame: ToShard) {
@@ -35,7 +35,8 @@ impl Leader {
                 if let Operation::End(end) = &operation {
                     term.deliveries.stop(&end.client, end.owner, &self.replica.state.lock());
                 }
-                on_call(term, link, id, operation);
+                let outcome_bytes = self.outcome_bytes(&operation);
+                on_call(term, link, id, operation, outcome_bytes);
             }
             ToShard::Enqueue(enqueue) => on_enqueue(term, link, enqueue),
             ToShard::Publish(enqueue) => {
@@ -65,7 +66,8 @@ impl Leader {
         receivers.sort_by_key(|receiver| receiver.link);
         for of_link in receivers.chunk_by_mut(|one, other| one.link == other.link) {
             let Some(link) = of_link.first().and_then(|receiver| term.links.get(&receiver.link)) else { continue };
-            let Ok(body) = admit_qos0(&link.qos0_window, message.body.clone(), of_link.len()) else {
+            let frames = of_link.iter().map(|receiver| frames_for(&receiver.identifiers)).sum();
+            let Ok(body) = admit_qos0(&link.qos0_window, message.body.clone(), frames) else {
                 (0..of_link.len()).for_each(|_| self.context.on_overrun());
                 continue;
             };
@@ -92,6 +94,12 @@ impl Leader {
         };
         state.qos0_matches(message.topic, message.publisher, message.receivers, visit);
         receivers
+    }
+
+    /// Estimates the bytes of an outcome. Only that of a claim is large: it has all filters of the session.
+    fn outcome_bytes(&self, operation: &Operation) -> usize {
+        let Operation::Claim(claim) = operation else { return 0 };
+        self.replica.state.lock().session_of(&claim.client).map_or(0, |(_, session)| session.filter_bytes())
     }
 
     /// Returns whether a claim would open a durable session for which there is no room.
@@ -168,7 +176,7 @@ fn attach(term: &mut Term, link: LinkId, node: NodeId, epoch: NodeEpoch) -> bool
 }
 
 /// Queues an operation for the log, with the receiver of its outcome.
-fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
+fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation, outcome_bytes: usize) {
     match &operation {
         Operation::Subscribe { client, owner, subscriptions } => {
             let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
@@ -206,7 +214,7 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
         Operation::Claim(Claim { will: Some(will), .. }) => Waiter::Claim { link, id, will_topic: will.topic.clone() },
         _ => Waiter::Call { link, id },
     };
-    term.batch.push(operation, waiter);
+    term.batch.push_with_outcome(operation, waiter, outcome_bytes);
 }
 
 fn on_enqueue(term: &mut Term, link: LinkId, enqueue: Enqueue) {

@@ -57,6 +57,8 @@ const RESUME_DELAY: Duration = Duration::from_millis(5);
 /// Pause before the leader begins again if it still leads: when Raft rejected an entry on an overloaded machine, all
 /// nodes resend, which adds to the load.
 const REENTRY_DELAY: Duration = Duration::from_millis(100);
+/// Most expired messages of a share that one operation removes.
+const EXPIRED_PER_OPERATION: usize = 1000;
 
 /// The task of one shard's leader.
 pub(crate) struct Leader {
@@ -72,6 +74,8 @@ pub(crate) struct Leader {
     pub meta: Arc<MetaReplica>,
     /// Which operations all members can apply.
     pub format_level: FormatLevel,
+    /// Most bytes that the subscriptions of the shard may be charged, by this node's configuration.
+    pub subscription_limit: u64,
     /// Callbacks into the node.
     pub context: Arc<dyn LeaderContext>,
     /// Frames of nodes, and beginnings and ends of links.
@@ -92,6 +96,10 @@ struct Term {
     group: GroupId,
     /// Format level that the shard has, or that this term has proposed.
     format_level: u32,
+    /// The same for the limit of subscriptions, in bytes.
+    subscription_limit: Option<u64>,
+    /// Whether the subscriptions were near their limit at the last look.
+    is_near_subscription_limit: bool,
     /// Reads message bodies that are not in memory.
     bodies: StoredBodies,
     /// Open links, from this node and from others.
@@ -205,7 +213,7 @@ impl Leader {
         if !term.batch.is_empty() && term.acknowledged_since.is_some_and(is_due) {
             flush_acknowledgements(term);
         }
-        self.raise_format_level(term);
+        self.update_rules(term);
         term.batch.propose(&self.raft, term.group);
     }
 
@@ -238,8 +246,10 @@ impl Leader {
             };
             for (share, sequences) in handed.expired {
                 self.context.on_expired(sequences.len() as u64);
-                let client = Box::default();
-                term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
+                for part in sequences.chunks(EXPIRED_PER_OPERATION) {
+                    let (client, sequences) = (Box::default(), part.to_vec());
+                    term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
+                }
             }
             send_all(term, handed.output);
         }
@@ -260,6 +270,8 @@ impl Leader {
             number: leadership.term,
             group,
             format_level: state.format_level(),
+            subscription_limit: state.subscription_limit(),
+            is_near_subscription_limit: false,
             bodies: self.bodies.clone(),
             links: HashMap::new(),
             batch: Batch::new(state.time()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_core::shard::Operation;
+use covey_core::shard::{Operation, ShardState};
 use tracing::warn;
 
 use super::batch::Waiter;
@@ -41,18 +41,37 @@ impl Leader {
             }
         }
         self.watch_readings(term, &state);
+        self.watch_subscriptions(term, &state);
         drop(state);
         self.publish_wills(term);
         self.continue_sweep(term);
     }
 
-    /// Puts the shard on the format level of the cluster, before the operations that wait.
-    pub(super) fn raise_format_level(&self, term: &mut Term) {
+    /// Gives the shard the format level of the cluster and this node's limit of subscriptions, before the operations that wait.
+    pub(super) fn update_rules(&self, term: &mut Term) {
         for level in [FormatLevel::ORDERED_CLAIMS, FormatLevel::BOUNDED_ENTRIES] {
             if term.format_level < level && self.format_level.is_at_least(level) {
                 term.format_level = level;
                 term.batch.push_first(Operation::Upgrade { level }, Waiter::None);
             }
+        }
+        let bytes = self.subscription_limit;
+        if term.format_level >= FormatLevel::BOUNDED_ENTRIES && term.subscription_limit.replace(bytes) != Some(bytes) {
+            term.batch.push_first(Operation::LimitSubscriptions { bytes }, Waiter::None);
+        }
+    }
+
+    /// Logs when the subscriptions come near their limit.
+    fn watch_subscriptions(&self, term: &mut Term, state: &ShardState) {
+        let (bytes, limit) = (state.subscription_bytes(), self.subscription_limit);
+        let is_near = bytes > limit / 10 * 9;
+        if !std::mem::replace(&mut term.is_near_subscription_limit, is_near) && is_near {
+            warn!(
+                shard = self.shard.get(),
+                bytes,
+                limit,
+                "the subscriptions of the shard are near their limit, above which new ones get 0x97; raise the memory limit"
+            );
         }
     }
 

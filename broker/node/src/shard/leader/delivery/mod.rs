@@ -230,7 +230,7 @@ impl Deliveries {
             match item(sequence, slot, if is_inherited { Sent::Yes } else { sent }, self.now, state, bodies) {
                 Ok(Some(item)) => {
                     outgoing.inherited += u16::from(is_inherited);
-                    let size = item.body.as_ref().map_or(0, Bytes::len);
+                    let size = item.body.as_ref().map_or(0, Bytes::len) + size_of_val(slot.identifiers.as_slice());
                     outgoing.unacknowledged.insert(sequence, size);
                     outgoing.bytes += size;
                     items.push(item);

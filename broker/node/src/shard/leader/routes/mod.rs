@@ -13,6 +13,7 @@ use std::sync::Arc;
 use covey_codec::QoS;
 use covey_core::meta::Command;
 use covey_core::shard::{Outcome, ShardState};
+use covey_core::subscriptions::route_bytes;
 use covey_types::{OwnerEpoch, ShardId};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -37,6 +38,10 @@ pub(super) struct Waiting {
     /// Subscriptions to which retained messages are sent then: client id, owner epoch, filter.
     pub(super) retained: Vec<(Box<str>, OwnerEpoch, Box<str>)>,
 }
+
+/// Bytes of routes from which a change is full: a few thousand short filters, or under 1 MiB of text. An entry above the limit
+/// between nodes could never be replicated, and would stop the meta group.
+const MAX_CHANGE_BYTES: u64 = 4 << 20;
 
 /// A completed step of publishing.
 pub(super) enum Step {
@@ -186,13 +191,7 @@ impl Routes {
         if self.publishing || self.dirty.is_empty() {
             return;
         }
-        let changes: Changes = std::mem::take(&mut self.dirty)
-            .into_iter()
-            .filter_map(|filter| {
-                let wanted = state.route_qos(&filter);
-                (wanted != self.published.get(&filter).map(|published| published.qos)).then_some((filter, wanted))
-            })
-            .collect();
+        let changes = self.take_changes(state);
         if changes.is_empty() {
             return;
         }
@@ -218,6 +217,21 @@ impl Routes {
         if !added.is_empty() {
             self.confirm(self.order, added, async move { index.await.ok() });
         }
+    }
+
+    /// Takes the next routes that differ from meta, as many as fit into one entry.
+    fn take_changes(&mut self, state: &ShardState) -> Changes {
+        let (mut changes, mut bytes) = (Changes::new(), 0);
+        while bytes < MAX_CHANGE_BYTES
+            && let Some(filter) = self.dirty.pop_first()
+        {
+            let wanted = state.route_qos(&filter);
+            if wanted != self.published.get(&filter).map(|published| published.qos) {
+                bytes += route_bytes(&filter);
+                changes.push((filter, wanted));
+            }
+        }
+        changes
     }
 
     /// Waits until every leased node has applied the change; never completes for a change that meta refused.

@@ -293,3 +293,19 @@ fn a_confirmation_that_crosses_the_removal_of_its_route_is_void() {
     shard.confirm();
     assert_eq!(shard.ready(), 1);
 }
+
+#[test]
+fn many_changes_are_published_in_entries_of_bounded_size() {
+    let world = World::new();
+    let filters: Vec<Box<str>> = (0..100).map(|number| format!("{number}{}", "x".repeat(65_000)).into()).collect();
+    let changes = filters.iter().map(|filter| (filter.clone(), Some(QoS::AtLeastOnce))).collect();
+    let left_over = Command::Routes { shard: ShardId::new(0), order: 1, changes };
+    assert_eq!(world.meta.state.write().apply(1, left_over, &mut Rows::new()), Answer::Done);
+    let mut shard = Shard::led(&world, 0);
+    let proposed = || world.proposed.lock().front().map(|(command, _)| command.encode().len());
+    while let Some(bytes) = proposed() {
+        assert!(bytes < 2 << 20, "{bytes}");
+        shard.commit();
+    }
+    assert!(!filters.iter().any(|filter| world.has_route(filter)));
+}
