@@ -86,9 +86,12 @@ impl StateMachine for ShardMachine {
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         // Bodies are read when they are sent, so that a backlog need not fit into memory.
-        let mut but_bodies = rows.filter(|row| !matches!(row, Ok((key, _)) if shard::ShardState::is_body(key)));
-        let state = shard::ShardState::restore(collect(&mut but_bodies)?).map_err(unreadable)?;
-        *self.0.state.lock() = state;
+        let mut failure = None;
+        let rows = rows.map_while(|row| row.map_err(|error| failure = Some(error)).ok());
+        let but_bodies = rows.filter(|(key, _)| !shard::ShardState::is_body(key));
+        let state = shard::ShardState::restore(but_bodies.map(|(key, value)| (key.to_vec(), value.to_vec())));
+        failure.map_or(Ok(()), Err)?;
+        *self.0.state.lock() = state.map_err(unreadable)?;
         Ok(())
     }
 }

@@ -58,7 +58,7 @@ pub enum Error {
 
 /// Result of the projection of all users.
 #[derive(Debug)]
-pub(crate) struct Access {
+pub(crate) struct ProjectedAccess {
     pub projection: Projection,
     /// By name of the user object: what is wrong with the source of its password.
     pub problems: BTreeMap<String, Problem>,
@@ -164,7 +164,7 @@ pub(crate) async fn project_users(
     inputs: &mut Inputs,
     nodes: &[Node],
     memory: &mut Memory,
-) -> Result<Access, Error> {
+) -> Result<ProjectedAccess, Error> {
     if let Some(access) = narrow::project(cluster, inputs, nodes, memory) {
         return Ok(access);
     }
@@ -202,7 +202,7 @@ pub(crate) async fn project_users(
     for (user, taken) in &without.taken {
         problems.insert(user.clone(), (reason::NAME_TAKEN, taken.to_string()));
     }
-    Ok(Access {
+    Ok(ProjectedAccess {
         projection,
         problems,
         held,
@@ -220,7 +220,7 @@ fn was_held(inputs: &Inputs) -> bool {
 }
 
 /// Updates the revision since which each user and each `MqttAcl` is unchanged.
-pub(crate) fn note_revisions(memory: &mut Memory, access: &Access, acls: &[MqttAcl]) {
+pub(crate) fn note_revisions(memory: &mut Memory, access: &ProjectedAccess, acls: &[MqttAcl]) {
     let revision = access.projection.document.revision;
     let outcomes = &access.projection.outcomes;
     memory.acls_since.note(acls, revision);
@@ -291,7 +291,7 @@ pub(crate) async fn push(memory: &mut Memory, nodes: &mut [Node], projection: &P
 }
 
 /// Deletes and updates generated Secrets, after the document is recorded. A narrow pass has nothing to do.
-pub(crate) async fn tend_secrets(client: &Client, inputs: &Inputs, access: &Access) {
+pub(crate) async fn tend_secrets(client: &Client, inputs: &Inputs, access: &ProjectedAccess) {
     if access.only.is_none() {
         delete_replaced_secrets(client, inputs, access).await;
         complete_secrets(client, inputs, &access.projection.document).await;
@@ -338,7 +338,7 @@ async fn complete_secrets(client: &Client, inputs: &Inputs, document: &Document)
 /// Deletes the generated Secrets of users whose password now comes from another Secret: brokers no longer accept the
 /// generated password. A user whose new password could not be read, or whose rules are not enforced, keeps the generated
 /// password in force and its Secret too. A failure is logged and retried by the next pass.
-async fn delete_replaced_secrets(client: &Client, inputs: &Inputs, access: &Access) {
+async fn delete_replaced_secrets(client: &Client, inputs: &Inputs, access: &ProjectedAccess) {
     let is_in_force = |user: &&MqttUser| access.projection.outcomes.get(&*guest::key(user)) == Some(&Outcome::Included);
     for user in inputs.users.iter().filter(is_in_force) {
         let Some(secret) = credentials::replaced(user, &inputs.user_secrets) else { continue };

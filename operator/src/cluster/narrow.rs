@@ -8,7 +8,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 
-use super::access::Access;
+use super::access::ProjectedAccess;
 use super::dereference::Inputs;
 use super::nodes::Node;
 use super::validate::Basics;
@@ -22,7 +22,7 @@ const SWEEP: Duration = Duration::from_secs(5);
 /// The result of the last pass, which the next one may amend.
 #[derive(Debug)]
 pub(crate) struct Base {
-    access: Access,
+    access: ProjectedAccess,
     shared: Shared,
 }
 
@@ -49,7 +49,7 @@ impl Shared {
 
 impl Base {
     /// Keeps the result of a pass, unless users wait for their Secrets or for an approval.
-    pub(crate) fn new(access: Access, inputs: &Inputs) -> Option<Self> {
+    pub(crate) fn new(access: ProjectedAccess, inputs: &Inputs) -> Option<Self> {
         let is_waiting = access.has_pending || access.held.is_some() || access.held_rules.is_some();
         let shared = Shared::of(inputs).filter(|_| !is_waiting)?;
         Some(Self { access, shared })
@@ -57,7 +57,12 @@ impl Base {
 }
 
 /// Step *project* of a narrow pass. Returns `None` if the pass must go through all users.
-pub(crate) fn project(cluster: &Basics, inputs: &Inputs, nodes: &[Node], memory: &mut Memory) -> Option<Access> {
+pub(crate) fn project(
+    cluster: &Basics,
+    inputs: &Inputs,
+    nodes: &[Node],
+    memory: &mut Memory,
+) -> Option<ProjectedAccess> {
     let Base { access, shared } = memory.base.take()?;
     let edited = inputs.edited_users.as_ref()?;
     let is_recorded = record::holds(cluster, inputs, &memory.recorded, &access.projection.document);
@@ -72,7 +77,7 @@ pub(crate) fn project(cluster: &Basics, inputs: &Inputs, nodes: &[Node], memory:
     let (previous, _) = memory.document.as_ref()?;
     // Too many clients would lose a right: a pass through all users makes the change wait for approval.
     let is_held = Impact { nodes, most: cluster.max_cut_clients }.is_exceeded(previous, &projection, &candidates);
-    (!is_held).then(|| Access { projection, only: Some(edited.clone()), ..access })
+    (!is_held).then(|| ProjectedAccess { projection, only: Some(edited.clone()), ..access })
 }
 
 /// Returns which nodes answer, if all of these enforce the revision. While that stays the same, so does the condition of a

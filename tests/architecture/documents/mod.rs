@@ -6,6 +6,7 @@
 
 mod conformance;
 mod facts;
+mod flows;
 mod members;
 mod page;
 

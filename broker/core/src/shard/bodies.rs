@@ -12,6 +12,8 @@ use crate::rows::{self, Rows};
 
 /// Bytes of message bodies that are cached in memory besides their rows.
 const CACHE: usize = 32 << 20;
+/// Number of bodies below which the memory of a drained backlog is not worth releasing.
+const KEPT_CAPACITY: usize = 512;
 
 /// Value of a row `b`: a message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,8 +75,8 @@ pub(super) struct Bodies {
 struct Held {
     /// Slots that refer to it.
     references: u32,
-    /// `None` if it did not fit into the cache, or was stored before the last restart.
-    body: Option<Body>,
+    /// `None` if it did not fit into the cache, or was stored before the last restart. Boxed, since most of a backlog is not cached.
+    body: Option<Box<Body>>,
 }
 
 impl Bodies {
@@ -82,7 +84,7 @@ impl Bodies {
     pub(super) fn insert(&mut self, id: u64, body: Body, references: u32, rows: &mut dyn Rows) {
         rows.add(rows::key(b'b', &[id]), rows::encode(&body));
         let size = body.data.len();
-        let body = (self.cached + size <= CACHE).then_some(body);
+        let body = (self.cached + size <= CACHE).then(|| Box::new(body));
         if body.is_some() {
             self.cached += size;
         }
@@ -102,11 +104,20 @@ impl Bodies {
             self.cached -= held.body.as_ref().map_or(0, |body| body.data.len());
             self.held.remove(&id);
             rows.delete(rows::key(b'b', &[id]));
+            if self.held.capacity() > 8 * self.held.len().max(KEPT_CAPACITY) {
+                self.held.shrink_to(2 * self.held.len());
+            }
         }
     }
 
     /// Returns the body if it is cached.
     pub(super) fn cached(&self, id: u64) -> Option<&Body> {
-        self.held.get(&id)?.body.as_ref()
+        self.held.get(&id)?.body.as_deref()
+    }
+
+    /// Returns the number of bodies for which memory is allocated.
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.held.capacity()
     }
 }

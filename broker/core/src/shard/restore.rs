@@ -104,7 +104,7 @@ impl ShardState {
         session.profile.subscriptions = subscriptions;
     }
 
-    /// Restores the state from all rows, which must come in key order. Effects are not repeated: a new leader derives
+    /// Restores the state from all rows; slots must come in key order. Effects are not repeated: a new leader derives
     /// its work from the state.
     ///
     /// # Errors
@@ -119,7 +119,15 @@ impl ShardState {
                 Some(b's') => state.restore_session(&key, &value)?,
                 Some(b'g') => state.restore_share(&key, &value)?,
                 Some(b'b') => {}
+                // There may be millions, so they are not kept for later. They count as discarded until their inbox is known.
+                Some(b'i') => state.restore_slot(&key, &value)?,
                 _ => later.push((key, value)),
+            }
+        }
+        for (id, slots) in std::mem::take(&mut state.discarded) {
+            match state.inbox_mut(id) {
+                Some((inbox, _)) => *inbox = slots,
+                None => state.discard(id, slots),
             }
         }
         for (key, value) in later {
@@ -143,6 +151,16 @@ impl ShardState {
             }
         }
         self.insert_session(id, Session::new(profile));
+        Ok(())
+    }
+
+    fn restore_slot(&mut self, key: &[u8], value: &[u8]) -> Result<(), Unreadable> {
+        let [id, sequence] = rows::numbers(key).ok_or(Unreadable { kind: 'i' })?;
+        let slot: Slot = rows::decode(b'i', value)?;
+        if !slot.received {
+            self.bodies.found(slot.body);
+        }
+        self.discarded.entry(id).or_default().put_back(InboxSeq::new(sequence), slot);
         Ok(())
     }
 
@@ -181,17 +199,6 @@ impl ShardState {
             b'o' => {
                 let name = key.get(1..).and_then(|name| std::str::from_utf8(name).ok()).ok_or(unreadable)?;
                 self.keys.insert(name.into(), rows::decode(kind, value)?);
-            }
-            b'i' => {
-                let [id, sequence] = rows::numbers(key).ok_or(unreadable)?;
-                let slot: Slot = rows::decode(kind, value)?;
-                if !slot.received {
-                    self.bodies.found(slot.body);
-                }
-                match self.inbox_mut(id) {
-                    Some((inbox, _)) => inbox.put_back(InboxSeq::new(sequence), slot),
-                    None => self.discarded.entry(id).or_default().put_back(InboxSeq::new(sequence), slot),
-                }
             }
             b'n' => {
                 let (inbox, _) = self.inbox_mut(one()?).ok_or(unreadable)?;

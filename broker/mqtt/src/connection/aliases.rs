@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use covey_codec::packet::Publish;
-use covey_codec::{MqttStr, ReasonCode};
+use covey_codec::{MqttStr, Packet, ReasonCode};
 
 use super::close::{Closed, Ending};
 
@@ -21,6 +21,14 @@ impl Aliases {
     /// Creates an empty mapping for aliases from 1 to `maximum`.
     pub(super) fn new(maximum: u16) -> Self {
         Self { topics: Vec::new(), maximum }
+    }
+
+    /// Returns the bytes of the topic that a packet leaves out because it has an alias for it.
+    pub(super) fn omitted_bytes(&self, packet: &Packet) -> usize {
+        let Packet::Publish(publish) = packet else { return 0 };
+        let alias = publish.properties.topic_alias.filter(|_| publish.topic.is_empty());
+        let known = alias.and_then(|alias| self.topics.get(usize::from(alias).checked_sub(1)?)?.as_ref());
+        known.map_or(0, MqttStr::len)
     }
 
     /// Returns the topic of a PUBLISH. A PUBLISH with both a topic and an alias sets the alias.

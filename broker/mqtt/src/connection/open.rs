@@ -353,6 +353,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 break;
             }
             let Some((packet, size)) = self.input.decode()? else { return Ok(false) };
+            // The broker holds and stores the whole topic, so it counts in the bounds and rates.
+            let size = size + self.aliases.omitted_bytes(&packet);
             self.keep_alive.touch();
             self.context.observer.received(&packet);
             if let Some(pace) = &mut self.pace {

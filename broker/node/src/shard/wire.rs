@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 /// From a node to the leader of a shard. A client sends everything without an outcome again to every new leader.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum ToShard {
-    /// First frame of a link: the node, its epoch, and the sessions of this shard that its connections hold. Answered
-    /// with [`FromShard::Attached`] as soon as the leader serves.
+    /// First frame of a link: the node and its epoch. Only earlier versions name `sessions` here, as well as in
+    /// [`Open`](Self::Open). Answered with [`FromShard::Attached`] as soon as the leader serves.
     Attach { shard: ShardId, node: NodeId, epoch: NodeEpoch, sessions: Vec<HeldSession> },
     /// A connection of the node holds this session: start its deliveries. Sent when the session is claimed and after
     /// every `Attached`; a repetition continues the deliveries.

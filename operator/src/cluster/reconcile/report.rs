@@ -46,7 +46,7 @@ impl Pass<'_> {
     pub(super) async fn report(
         &mut self,
         nodes: &[Node],
-        access: &access::Access,
+        access: &access::ProjectedAccess,
         applied: &Applied,
         phase: &Phase,
         step: &Step,
@@ -194,7 +194,7 @@ impl Pass<'_> {
 
     /// Writes the status of each `MqttAcl` if it differs; the number of users alone as rarely as the counts of users. A failure
     /// is logged, and the next pass writes it again.
-    async fn report_acls(&mut self, nodes: &[Node], access: &access::Access, memory: &Memory, now: Timestamp) {
+    async fn report_acls(&mut self, nodes: &[Node], access: &access::ProjectedAccess, memory: &Memory, now: Timestamp) {
         let still = |status: &MqttAclStatus| MqttAclStatus { users: None, ..status.clone() };
         for acl in &mut self.inputs.acls.objects {
             let Some(outcome) = access.projection.acls.get(&acl.name_any()) else { continue };
@@ -215,7 +215,13 @@ impl Pass<'_> {
 
     /// Writes the status of each user if it differs, for a second at most: access changes wait for the end of the pass. A
     /// failure is logged. The next pass writes the rest.
-    async fn report_users(&mut self, nodes: &[Node], access: &access::Access, memory: &mut Memory, now: Timestamp) {
+    async fn report_users(
+        &mut self,
+        nodes: &[Node],
+        access: &access::ProjectedAccess,
+        memory: &mut Memory,
+        now: Timestamp,
+    ) {
         let answering = narrow::answering(nodes, access.projection.document.revision);
         let only = access.only.as_ref().filter(|_| answering.is_some() && answering == memory.users_reported);
         let due = only.is_none() && are_users_due(memory);

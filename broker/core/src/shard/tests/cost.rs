@@ -160,3 +160,14 @@ fn a_queue_is_charged_for_subscription_identifiers() {
     shard.publish(&"a/".repeat(8));
     assert!(shard.state.session_of("c").unwrap().1.inbox.bytes() > 256 * 4);
 }
+
+#[test]
+fn the_memory_of_a_backlog_is_released_when_it_is_drained() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim_roomy(1);
+    shard.subscribe("c", owner, "a", QoS::AtLeastOnce);
+    (0..20_000).for_each(|_| drop(shard.publish("a")));
+    shard.apply(Operation::Acknowledge { client: "c".into(), owner, ranges: vec![range(0, 20_000)] });
+    let capacities = [shard.state.session_of("c").unwrap().1.inbox.slots.capacity(), shard.state.bodies.capacity()];
+    assert!(capacities.iter().all(|capacity| *capacity < 5000), "{capacities:?}");
+}

@@ -50,6 +50,20 @@ async fn a_large_packet_is_taken_and_paid_for_afterwards() {
     assert!(begin.elapsed() >= 20 * SECOND && begin.elapsed() < 21 * SECOND, "{:?}", begin.elapsed());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_topic_counts_also_where_an_alias_stands_for_it() {
+    let bench = limited(Rates { bytes_per_client: NonZeroU32::new(100), ..Rates::default() });
+    let mut client = bench.connect(V5).await;
+    let aliased = |topic: &str| {
+        let mut publish = Publish { topic: text(topic), ..publish(QoS::AtMostOnce, 0) };
+        publish.properties.topic_alias = Some(1);
+        Packet::Publish(publish)
+    };
+    client.send_all([aliased(&"t".repeat(600)), aliased(""), aliased("")]).await;
+    sleep(SECOND / 10).await;
+    assert_eq!(bench.fake.calls().len(), 2, "1,000 bytes may come at once");
+}
+
 /// Returns the CONNECT of the user `ann`, or of an anonymous client if the name is empty.
 fn of_user(name: &str) -> Connect {
     let is_named = !name.is_empty();

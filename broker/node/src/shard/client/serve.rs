@@ -80,8 +80,8 @@ impl ShardClient {
         self.log_long_search();
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial(self.shard, attempt)).await;
         let Some(Link { to, from }) = connecting.ok().flatten() else { return };
-        let sessions = self.state.lock().held.values().cloned().collect();
-        let attach = ToShard::Attach { shard: self.shard, node: self.node, epoch, sessions };
+        // The sessions follow one by one: together they could exceed the limit of a frame.
+        let attach = ToShard::Attach { shard: self.shard, node: self.node, epoch, sessions: Vec::new() };
         if !to.send(attach) {
             return;
         }
@@ -172,7 +172,6 @@ impl ShardClient {
             state.calls.iter().map(|(id, call)| ToShard::Call { id: *id, operation: call.operation.clone() }).collect();
         let enqueues: Vec<ToShard> =
             state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.clone())).collect();
-        // Sessions that were registered after `Attach` was sent.
         let held: Vec<ToShard> = state.held.values().cloned().map(ToShard::Open).collect();
         let members: Vec<ToShard> = state.members.iter().cloned().map(ToShard::OpenMember).collect();
         calls.into_iter().chain(enqueues).chain(held).chain(members).for_each(|message| state.send(|| message));
