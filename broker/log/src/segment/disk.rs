@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Seek as _, SeekFrom, Write};
 use std::path::Path;
 
 /// File operations in a directory.
@@ -19,6 +19,9 @@ pub trait Disk: Debug + Send + Sync {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// Creates an empty file for appending; an existing one is truncated.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
+    /// Writes bytes over those of a file from `offset` on, ends the file behind them, and opens it for appending. Durable after
+    /// [`DiskFile::sync`].
+    fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<Box<dyn DiskFile>>;
     /// Renames a file, replacing an existing one. Durable after [`Disk::sync_dir`].
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Unlinks a file. Durable after [`Disk::sync_dir`].
@@ -64,6 +67,15 @@ impl Disk for OsDisk {
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
+        Ok(Box::new(OsFile(file)))
+    }
+
+    fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<Box<dyn DiskFile>> {
+        let mut file = OpenOptions::new().write(true).open(path)?;
+        file.seek(SeekFrom::Start(offset))?;
+        file.write_all(bytes)?;
+        let end = file.stream_position()?;
+        file.set_len(end)?;
         Ok(Box::new(OsFile(file)))
     }
 

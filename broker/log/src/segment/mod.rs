@@ -277,7 +277,7 @@ impl fmt::Debug for Log {
 
 impl Log {
     /// Reads the log in a directory into memory and opens it for writing. The directory is created if it does not
-    /// exist, unless [`Expect::Member`] is given. Before this returns, the last segment was written again and fsynced.
+    /// exist, unless [`Expect::Member`] is given. Before this returns, the last frame was written again and fsynced.
     ///
     /// # Errors
     /// Returns [`OpenError`] for a damaged, incomplete or newer log; the directory is then unchanged.

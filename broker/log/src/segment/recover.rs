@@ -1,11 +1,13 @@
 //! Opening a log: everything is read and checked first, and the directory is changed only afterwards.
 //!
 //! [`read`] only reads and detects every error, so a refused directory is unchanged. [`prepare`] then removes
-//! leftovers and writes the last segment again: after a failed fsync the page cache may show frames that are not on
-//! disk, so they are written and fsynced again before they are used.
+//! leftovers and writes the last frame again: after a failed fsync the page cache may show a frame that is not on
+//! disk. No earlier one can be missing, because a frame is written only after the one before it was fsynced. The frame is
+//! written in its place, so that a log opens on a full volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::format::{self, BadHeader, FORMAT_VERSION, HEADER_BYTES, Header};
@@ -152,8 +154,8 @@ pub(super) struct ReadLog {
     ledger: Ledger,
     /// Torn tail to be cut off.
     cut: Option<Cut>,
-    /// Header and valid bytes of the last segment; `None` if there is no segment.
-    last: Option<(Header, Vec<u8>)>,
+    /// Header of the last segment, and offset and bytes of its last valid frame; `None` if there is no segment.
+    last: Option<(Header, u64, Vec<u8>)>,
     /// Whether the directory exists.
     dir_exists: bool,
 }
@@ -189,10 +191,9 @@ pub(super) fn read(dir: &Path, options: &Options) -> Result<ReadLog, OpenError> 
         if !segments.contains(&seq) {
             return Err(reader.corrupt(seq, 0, Damage::Absent));
         }
-        let mut file = options.disk.read(&path).map_err(|source| OpenError::io("read", &path, source))?;
-        let (header, valid) = reader.segment(seq, &file, seq == oldest, seq == newest)?;
-        file.truncate(valid);
-        last = Some((header, file));
+        let file = options.disk.read(&path).map_err(|source| OpenError::io("read", &path, source))?;
+        let (header, frame) = reader.segment(seq, &file, seq == oldest, seq == newest)?;
+        last = Some((header, to_u64(frame.start), file.get(frame).unwrap_or_default().to_vec()));
     }
     if options.expect == Expect::Newcomer && !reader.groups.is_empty() {
         return Err(OpenError::Orphan { dir: dir.to_owned() });
@@ -234,8 +235,14 @@ impl Reader<'_> {
         OpenError::Corrupt { file, offset: to_u64(offset), damage, dir: self.dir.to_owned() }
     }
 
-    /// Reads one segment. Returns its header and the number of valid bytes.
-    fn segment(&mut self, seq: u64, file: &[u8], oldest: bool, newest: bool) -> Result<(Header, usize), OpenError> {
+    /// Reads one segment. Returns its header and the place of its last valid frame.
+    fn segment(
+        &mut self,
+        seq: u64,
+        file: &[u8],
+        oldest: bool,
+        newest: bool,
+    ) -> Result<(Header, Range<usize>), OpenError> {
         let header = match Header::decode(file) {
             Ok(header) if header.seq == seq => header,
             Err(BadHeader::Version(found)) => {
@@ -251,6 +258,7 @@ impl Reader<'_> {
         };
         self.checkpoint(body, oldest).map_err(|damage| self.corrupt(seq, HEADER_BYTES, damage))?;
         self.ledger.begin(seq, to_u64(offset));
+        let mut start = HEADER_BYTES;
         while offset < file.len() {
             let Some((body, end)) = format::frame_at(file, header.salt, offset) else {
                 self.judge_tail(seq, file, header.salt, offset, newest)?;
@@ -258,9 +266,9 @@ impl Reader<'_> {
             };
             self.records(body).map_err(|damage| self.corrupt(seq, offset, damage))?;
             self.ledger.grow(to_u64(end - offset));
-            offset = end;
+            (start, offset) = (offset, end);
         }
-        Ok((header, offset))
+        Ok((header, start..offset))
     }
 
     /// Handles a bad frame: a torn write if no valid frame follows it anywhere, damage otherwise.
@@ -298,7 +306,7 @@ impl Reader<'_> {
     }
 }
 
-/// Prepares the directory for writing: creates it, removes leftovers, and writes and fsyncs the last segment again.
+/// Prepares the directory for writing: creates it, removes leftovers, and writes and fsyncs the last frame again.
 pub(super) fn prepare(dir: &Path, options: &Options, read: ReadLog) -> Result<Opened, OpenError> {
     let disk = options.disk.as_ref();
     if !read.dir_exists {
@@ -313,8 +321,8 @@ pub(super) fn prepare(dir: &Path, options: &Options, read: ReadLog) -> Result<Op
         }
     }
     let ReadLog { groups, mut ledger, cut, last, .. } = read;
-    let current = if let Some((header, bytes)) = last {
-        Current::write(disk, dir, header, &bytes)
+    let current = if let Some((header, offset, frame)) = last {
+        Current::resume(disk, dir, header, offset, &frame)
             .map_err(|source| OpenError::io("rewrite a segment in", dir, source))?
     } else {
         let current = create_segment(disk, dir, 1, &BTreeMap::new())

@@ -29,7 +29,7 @@ pub(super) struct Current {
 
 impl Current {
     /// Writes a segment under a temporary name, fsyncs and renames it durably.
-    pub(super) fn write(disk: &dyn Disk, dir: &Path, header: Header, bytes: &[u8]) -> io::Result<Self> {
+    fn write(disk: &dyn Disk, dir: &Path, header: Header, bytes: &[u8]) -> io::Result<Self> {
         let temporary = temporary_path(dir, header.seq);
         let write = || {
             let mut file = disk.create(&temporary)?;
@@ -49,6 +49,15 @@ impl Current {
                 Err(error)
             }
         }
+    }
+
+    /// Opens a segment whose last valid frame begins at `offset`: writes the frame again in its place, drops what follows it, and
+    /// makes the file and its name durable.
+    pub(super) fn resume(disk: &dyn Disk, dir: &Path, header: Header, offset: u64, frame: &[u8]) -> io::Result<Self> {
+        let mut file = disk.overwrite(&dir.join(segment_name(header.seq)), offset, frame)?;
+        file.sync()?;
+        disk.sync_dir(dir)?;
+        Ok(Self { file, header, bytes: offset.saturating_add(u64::try_from(frame.len()).unwrap_or(u64::MAX)) })
     }
 
     /// Returns the size of the file in bytes.

@@ -214,7 +214,7 @@ fn the_last_segment_is_synced_again_before_open_returns() {
 #[test]
 fn a_failed_rewrite_at_boot_loses_nothing() {
     let (sim, _, _) = three_records();
-    sim.fail_append(10, 28);
+    sim.fail_sync(5);
     assert!(matches!(Log::open(dir(), options(&sim).0), Err(OpenError::Io { .. })));
     sim.heal();
     assert_eq!(texts(&open(&sim), 1).len(), 3);

@@ -133,7 +133,9 @@ fn a_full_disk_fails_the_log_and_loses_nothing_acknowledged() {
         let Error::Failed { source, .. } = error else { panic!("{error}") };
         assert_eq!(source.kind(), io::ErrorKind::StorageFull);
         assert_eq!(fatal.load(Ordering::SeqCst), 1);
-        let log = open(&sim.crash(sim::Unsynced::Kept));
+        let still_full = sim.crash(sim::Unsynced::Kept);
+        still_full.fail_append(0, 28);
+        let log = open(&still_full);
         let texts = texts(&log, 1);
         assert_eq!(texts.first(), Some(&(0, "a".into())));
         assert!(texts.len() <= 2);

@@ -112,6 +112,10 @@ impl Sim {
         }
         let survive = |inode: &Inode| {
             let synced = inode.durable.len();
+            // A cut of the file that was not fsynced.
+            if inode.cached.len() < synced && !matches!(unsynced, Unsynced::Kept) {
+                return Inode { cached: inode.durable.clone(), durable: inode.durable.clone() };
+            }
             let mut bytes = inode.cached.clone();
             match unsynced {
                 Unsynced::Lost | Unsynced::FirstNameBack => bytes.truncate(synced),
@@ -180,6 +184,15 @@ impl Disk for Sim {
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
         state.names.insert(path.to_owned(), inode);
+        Ok(Box::new(SimFile { sim: self.clone(), inode, generation: state.generation }))
+    }
+
+    fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<Box<dyn DiskFile>> {
+        let mut state = self.0.lock();
+        state.operation()?;
+        let inode = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
+        state.inodes[inode].cached.truncate(usize::try_from(offset).unwrap());
+        state.inodes[inode].cached.extend_from_slice(bytes);
         Ok(Box::new(SimFile { sim: self.clone(), inode, generation: state.generation }))
     }
 
