@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use covey_log::segment::Log;
 use covey_log::space::Space;
+use covey_log::spare;
 use covey_node::{DurableTotals, Node};
 use covey_peer::Tls;
 use covey_types::{GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::client_port::ClientPort;
 use crate::metrics::{Metrics, SessionKind, SessionState, gauge_value};
@@ -44,6 +45,8 @@ impl Sampling {
         self.metrics.messages.buffered_bytes_limit.set(gauge_value(limits.max_buffered_bytes));
         loop {
             self.read(&mut groups, &mut durables);
+            // First, so that the file is no step in the trend of the free space.
+            self.keep_spare().await;
             self.look_at_volume(&mut is_nearly_full);
             if shutdown.run_until_cancelled(tokio::time::sleep(SAMPLE)).await.is_none() {
                 return;
@@ -86,6 +89,15 @@ impl Sampling {
             }
         }
         self.metrics.storage.log_bytes.set(gauge_value(self.log.metrics().bytes));
+    }
+
+    /// Makes the spare file if it is missing and the volume has room for it.
+    async fn keep_spare(&self) {
+        let (data, config) = (self.data.clone(), self.node.config().storage.clone());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || spare::keep(&data, &config)).await {
+            // Some file systems cannot allocate ahead, so this may fail each time.
+            debug!(%error, "failed to make the spare file");
+        }
     }
 
     /// Samples the free space, and has the node refuse messages while less than the reserve is free.

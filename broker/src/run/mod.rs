@@ -15,6 +15,7 @@ use covey_contract::config::{Config, Credentials};
 use covey_contract::proto::inspect_server::InspectServer;
 use covey_log::marker::{self, Claimed, Directory, Expected, Fresh};
 use covey_log::segment::{self, Expect, Log};
+use covey_log::spare;
 use covey_mqtt::connection::{Context, Drain, Limits};
 use covey_mqtt::listener::Listener;
 use covey_node::{self as node, Identity, Membership, Node, StartOptions};
@@ -281,7 +282,16 @@ fn open_log(
     metrics: &Arc<Metrics>,
 ) -> Result<(Arc<Identity>, Log), Error> {
     let dir = &config.paths.data;
-    let mut options = segment::Options::new(Arc::new(|error| end_process(&format!("the log failed: {error}"))));
+    match spare::release_if_needed(dir) {
+        Ok(true) => warn!("the volume is full: its spare file is deleted, so that what is queued can be delivered"),
+        Ok(false) => {}
+        Err(error) => warn!(%error, "failed to delete the spare file"),
+    }
+    let mut options = segment::Options::new(Arc::new(|error| {
+        // The cause tells a full volume from a broken disk.
+        let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
+        end_process(&format!("the log failed: {error}{cause}"));
+    }));
     let synced = metrics.clone();
     options.on_sync = Arc::new(move |duration| {
         synced.storage.fsync_duration.observe(duration.as_secs_f64());
