@@ -160,8 +160,16 @@ impl Client {
     /// # Errors
     /// Fails if no SUBACK comes.
     pub async fn subscribe(&mut self, filter: &str) -> Result<ReasonCode> {
+        self.subscribe_at(filter, QoS::AtLeastOnce).await
+    }
+
+    /// Subscribes and returns the reason code of the SUBACK.
+    ///
+    /// # Errors
+    /// Fails if no SUBACK comes.
+    pub async fn subscribe_at(&mut self, filter: &str, qos: QoS) -> Result<ReasonCode> {
         let packet_id = self.id()?;
-        let options = SubscriptionOptions { qos: QoS::AtLeastOnce, ..SubscriptionOptions::default() };
+        let options = SubscriptionOptions { qos, ..SubscriptionOptions::default() };
         let subscriptions = vec![Subscription { filter: text(filter)?, options }];
         let properties = SubscribeProperties::default();
         self.send(&Packet::Subscribe(Subscribe { packet_id, properties, subscriptions })).await?;
@@ -302,7 +310,11 @@ impl Client {
         PacketId::new(id).context("packet id 0")
     }
 
-    async fn send(&mut self, packet: &Packet) -> Result<()> {
+    /// Sends any packet.
+    ///
+    /// # Errors
+    /// Fails if the connection ended.
+    pub async fn send(&mut self, packet: &Packet) -> Result<()> {
         let mut bytes = BytesMut::new();
         encode(packet, V5, &mut bytes)?;
         Ok(self.stream.write_all(&bytes).await?)
@@ -326,7 +338,10 @@ impl Client {
     }
 
     /// Returns the next packet. Cancel safe: bytes that were read stay in the buffer.
-    async fn packet(&mut self, limit: Duration) -> Result<Packet> {
+    ///
+    /// # Errors
+    /// Fails if the connection ended, or no packet comes in time.
+    pub async fn packet(&mut self, limit: Duration) -> Result<Packet> {
         let wait = async {
             loop {
                 if let Some(packet) = self.decoder.decode(&mut self.buffer)? {

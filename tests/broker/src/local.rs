@@ -196,7 +196,10 @@ impl Local {
     }
 
     /// Returns the process id of broker `ordinal`, also while `connect.json` is old because not all brokers are ready.
-    fn running(&self, ordinal: usize) -> Result<u32> {
+    ///
+    /// # Errors
+    /// Fails if the broker is not running.
+    pub fn running(&self, ordinal: usize) -> Result<u32> {
         let argument = format!("\0--config\0{}\0", self.config(ordinal).display());
         for entry in std::fs::read_dir("/proc")? {
             let path = entry?.path();

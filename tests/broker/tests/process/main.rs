@@ -7,6 +7,7 @@ mod budget;
 mod certificates;
 mod crash;
 mod disk;
+mod faults;
 mod hints;
 mod hostile;
 mod http_users;

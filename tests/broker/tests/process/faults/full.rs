@@ -1,0 +1,193 @@
+//! Volumes that are really full, on all brokers at once: by queues up to the reserve, and by a foreign file to the last byte.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use covey_codec::{QoS, ReasonCode};
+use covey_tests::Result;
+use covey_tests::client::{Client, Options};
+use covey_tests::wait::until;
+use futures::future::try_join_all;
+use rand::distr::{Alphanumeric, SampleString as _};
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use super::cluster::{BROKERS, Cluster};
+use super::ledger::Ledger;
+use super::load::durable;
+use super::{LIMIT, setting};
+
+/// Size of a volume in MiB.
+const VOLUME: u64 = 512;
+/// Its reserve in bytes: a quarter, because the state store may write 8 MiB for each shard at once.
+const RESERVE: u64 = (VOLUME << 20) / 4;
+/// Size of a message in bytes.
+const SIZE: usize = 200 << 10;
+/// Number of offline sessions.
+const SESSIONS: usize = 8;
+
+/// Offline sessions, each with a topic, and what was published to them.
+struct Backlog<'a> {
+    cluster: &'a Cluster,
+    publisher: Client,
+    ledgers: Vec<Ledger>,
+    /// Session that gets the next message.
+    turn: usize,
+    /// Random, because the state store compresses.
+    padding: String,
+}
+
+fn name(session: usize) -> String {
+    format!("queue-{session}")
+}
+
+impl<'a> Backlog<'a> {
+    async fn new(cluster: &'a Cluster) -> Result<Self> {
+        for session in 0..SESSIONS {
+            let mut client = connect(cluster, &durable(&name(session))).await?.0;
+            client.subscribe(&name(session)).await?;
+            client.leave().await?;
+        }
+        let publisher = connect(cluster, &Options::nobody("publisher")).await?.0;
+        let ledgers = (0..SESSIONS).map(|_| Ledger::default()).collect();
+        Ok(Self { cluster, publisher, ledgers, turn: 0, padding: Alphanumeric.sample_string(&mut rand::rng(), SIZE) })
+    }
+
+    /// Publishes the next message once. Returns the answer; `None` if there was none.
+    async fn publish(&mut self) -> Option<ReasonCode> {
+        let ledger = &mut self.ledgers[self.turn];
+        let payload = format!("{} {}", ledger.acknowledged, self.padding);
+        let answer = self.publisher.publish(&name(self.turn), &payload).await.ok();
+        if answer == Some(ReasonCode::Success) {
+            ledger.acknowledged += 1;
+            self.turn = (self.turn + 1) % SESSIONS;
+        } else if answer.is_none() {
+            ledger.unanswered(ledger.acknowledged);
+        }
+        answer
+    }
+
+    /// Publishes until a message is refused. A broker looks at its volume every 2 s, so near the reserve the pace is 4 MiB a second.
+    async fn fill(&mut self) -> Result<()> {
+        let mut pace = interval(Duration::from_millis(50));
+        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            if self.cluster.space(0)?.1 < RESERVE * 2 {
+                pace.tick().await;
+            }
+            match self.publish().await {
+                Some(ReasonCode::Success) => {}
+                Some(ReasonCode::QuotaExceeded) => return Ok(()),
+                other => bail!("a message got {other:?} before one was refused"),
+            }
+        }
+    }
+
+    /// Publishes until a message is acknowledged.
+    async fn resume(&mut self) -> Result<()> {
+        let cluster = self.cluster;
+        let is_taken = async || {
+            let answer = self.publish().await;
+            if answer.is_none() {
+                self.publisher = connect(cluster, &Options::nobody("publisher")).await.ok()?.0;
+            }
+            (answer == Some(ReasonCode::Success)).then_some(())
+        };
+        until("a message is taken again", LIMIT, is_taken).await
+    }
+
+    /// Receives all that was acknowledged.
+    async fn drain(&mut self) -> Result<()> {
+        let drains = self.ledgers.iter_mut().enumerate().map(|(session, ledger)| drain(self.cluster, session, ledger));
+        try_join_all(drains).await.map(drop)
+    }
+}
+
+async fn connect(cluster: &Cluster, options: &Options) -> Result<(Client, bool)> {
+    Client::anywhere(&cluster.local.addresses(), options, LIMIT).await
+}
+
+async fn drain(cluster: &Cluster, session: usize, ledger: &mut Ledger) -> Result<()> {
+    while ledger.arrived < ledger.acknowledged {
+        let (mut client, present) = connect(cluster, &durable(&name(session))).await?;
+        ensure!(present, "the session is lost");
+        while ledger.arrived < ledger.acknowledged {
+            let Ok(message) = client.delivery(LIMIT).await else { break };
+            let message = message.with_context(|| format!("no further message comes: {ledger:?}"))?;
+            let (number, _) = str::from_utf8(&message.payload)?.split_once(' ').context("no number")?;
+            ledger.arrive(number.parse()?, QoS::AtLeastOnce, message.dup)?;
+            // The next read fails too.
+            client.acknowledge(&message).await.unwrap_or_default();
+        }
+    }
+    Ok(())
+}
+
+/// Leaves `free` bytes of each volume, once its broker has made the spare file.
+async fn fill_all(cluster: &Cluster, free: u64) -> Result<()> {
+    for broker in BROKERS {
+        let spare = cluster.volume(broker)?.join("spare");
+        let is_made = async || spare.metadata().ok().filter(|file| file.len() > 0);
+        until("the broker has its spare file", LIMIT, is_made).await?;
+        cluster.fill(broker, free)?;
+    }
+    Ok(())
+}
+
+async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
+    cluster.set_reserve(25).await?;
+    fill_all(cluster, RESERVE * 9 / 4).await?;
+    let processes = BROKERS.map(|broker| cluster.local.running(broker).ok());
+    let mut backlog = Backlog::new(cluster).await?;
+    backlog.fill().await?;
+    cluster.says(0, "the volume is nearly full").await?;
+    // With this setting the consumers start so much later, and they alone have to make room.
+    let late = setting("COVEY_TEST_FULL_SECONDS")?;
+    sleep(Duration::from_secs(late.unwrap_or(0))).await;
+    ensure!(processes == BROKERS.map(|broker| cluster.local.running(broker).ok()), "a broker has ended");
+    backlog.drain().await?;
+    if late.is_none() {
+        BROKERS.into_iter().try_for_each(|broker| cluster.make_room(broker))?;
+    }
+    backlog.resume().await?;
+    cluster.says(0, "the volume has room again").await?;
+    backlog.drain().await?;
+    ensure!(processes == BROKERS.map(|broker| cluster.local.running(broker).ok()), "a broker has ended");
+    Ok(())
+}
+
+#[tokio::test]
+async fn queues_that_reach_the_reserve_are_drained_and_publishing_resumes_with_room() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let outcome = Box::pin(fill_with_queues(&cluster)).await;
+    cluster.finish(outcome).await
+}
+
+async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
+    let mut backlog = Backlog::new(cluster).await?;
+    for _ in 0..64 {
+        backlog.resume().await?;
+    }
+    fill_all(cluster, 0).await?;
+    backlog.publish().await;
+    // Each CONNECT is an entry of the log, which no reserve refuses.
+    let have_ended = async || {
+        drop(Client::open(&cluster.local.address(0), &Options::nobody("late")).await);
+        BROKERS.iter().all(|broker| cluster.has_said(*broker, "No space left")).then_some(())
+    };
+    until("each broker says that its volume is full", LIMIT, have_ended).await?;
+    backlog.drain().await.context("on full volumes")?;
+    for broker in BROKERS {
+        cluster.says(broker, "its spare file is deleted").await?;
+        cluster.make_room(broker)?;
+    }
+    backlog.resume().await?;
+    backlog.drain().await?;
+    cluster.is_whole().await
+}
+
+#[tokio::test]
+async fn brokers_start_on_volumes_without_a_free_byte_and_deliver_their_queues() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let outcome = Box::pin(fill_to_the_end(&cluster)).await;
+    cluster.finish(outcome).await
+}
