@@ -819,7 +819,7 @@ alerts:
   description: '{{ $value | humanizePercentage }} of the disk is free; below {raise} (as a ratio) act. A full disk ends the broker.'
   meaning: >-
     The free part of the disk is below {raise}. When it is below storage.reserve, 10 % by default, the broker refuses messages
-    that it would have to store. What is queued is still delivered, which makes room. What was acknowledged is kept.
+    that it would have to store. What is queued is still delivered, but its space may not come back. What was acknowledged is kept.
   steps:
   - panel "Queued messages" shows whether a backlog is the reason
   - start the consumers, so that they read their queues
