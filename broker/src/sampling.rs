@@ -146,7 +146,8 @@ impl GroupSeries {
             gauges.commit_index.set(gauge_value(status.commit));
             gauges.applied_index.set(gauge_value(status.applied));
             gauges.snapshot_index.set(gauge_value(status.snapshot));
-            gauges.uncommitted.set(if leads { gauge_value(status.last.saturating_sub(status.commit)) } else { 0 });
+            let uncommitted = status.last.saturating_sub(status.commit);
+            gauges.uncommitted.set(if status.leader == Some(node.id()) { gauge_value(uncommitted) } else { 0 });
             let known = self.leaders.entry(group).or_default();
             if let Some(leader) = status.leader
                 && known.replace(leader).is_some_and(|former| former != leader)

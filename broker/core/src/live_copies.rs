@@ -49,6 +49,19 @@ impl LiveCopies {
         true
     }
 
+    /// Forgets the copies with the lowest indexes, until the others are charged at most `bytes`.
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+        let mut by_age: Vec<(Box<str>, u64)> = std::mem::take(&mut self.highest).into_iter().collect();
+        by_age.sort_by_key(|(_, index)| *index);
+        for (topic, index) in by_age {
+            if self.bytes > bytes {
+                self.bytes -= topic.len() + TOPIC_BYTES;
+            } else {
+                self.highest.insert(topic, index);
+            }
+        }
+    }
+
     /// Returns whether a retained message is newer than every live copy of its topic that was noted. A message without
     /// an index counts as older than any live copy.
     pub fn is_newer(&self, topic: &str, index: Option<u64>) -> bool {

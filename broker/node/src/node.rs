@@ -182,7 +182,7 @@ impl Node {
     /// Groups that this node leads and whose voters or learners are still to be changed.
     pub fn groups_changing(&self) -> impl Iterator<Item = GroupId> {
         let roster = self.roster();
-        self.groups_led().filter(move |group| !self.has_wanted_members(*group, &roster))
+        self.groups_elected_for().filter(move |group| !self.has_wanted_members(*group, &roster))
     }
 
     /// Returns whether this node is a member, as of the meta entries applied here.
@@ -231,6 +231,11 @@ impl Node {
         self.groups().filter(|group| self.leads(*group))
     }
 
+    /// Groups whose elected leader this node is, also if no majority follows it now. Only the leader can report on the voters.
+    fn groups_elected_for(&self) -> impl Iterator<Item = GroupId> {
+        self.groups().filter(|group| self.leader_of(*group) == Some(self.id))
+    }
+
     pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
         ShardId::all(self.config.cluster.shards)
     }
@@ -249,7 +254,7 @@ impl Node {
                 status.lag.iter().filter(|(node, lag)| is_behind(node, **lag)).map(|(node, _)| *node).collect();
             (!voters.is_empty()).then_some((group, voters))
         };
-        self.groups_led().filter_map(behind).collect()
+        self.groups_elected_for().filter_map(behind).collect()
     }
 
     /// Transfers the leadership of a group to a voter, and returns when that one leads.

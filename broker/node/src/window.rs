@@ -31,7 +31,7 @@ pub(crate) fn size(message: &Publication) -> usize {
     message.body.len() + message.topic.len() + FRAME_BYTES
 }
 
-/// Returns the number of frames that one frame with these subscription identifiers counts as.
+/// Returns what a frame with these subscription identifiers is charged, in multiples of a plain frame.
 pub(crate) fn frames_for(identifiers: &[u32]) -> usize {
     1 + size_of_val(identifiers) / FRAME_BYTES
 }

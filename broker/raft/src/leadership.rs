@@ -15,7 +15,7 @@ use super::raft::{LeaderId, Raft};
 use super::types::Leadership;
 
 /// Number of the longest election timeouts for which a leader may go without an answer of a majority. openraft refuses commands
-/// after one, but stays leader until it sees a higher term. Four let a busy machine catch up without a change of leadership.
+/// after one, but stays leader until it sees a higher term. With four, a busy machine does not make the node close its links.
 const QUORUM_TIMEOUTS: u32 = 4;
 
 /// Publishes the [`Leadership`] of one group; one task per group.

@@ -127,32 +127,27 @@ impl ShardState {
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    /// Above [`LIVE_COPY_BYTES`] such a subscription gets no further retained messages, which counts as a miss.
+    ///
+    /// Above [`LIVE_COPY_BYTES`] the oldest notes go. A note matters only until the leader has applied the write, after which it
+    /// does not read the message that the write replaces.
     fn note_live_copy(&mut self, id: SessionId, name: &Name, index: u64) {
         let limit = if self.has_bounded_entries() { LIVE_COPY_BYTES } else { usize::MAX };
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        // Without a holder no retained messages are read for the session; the read after the next claim includes this
-        // message.
+        // Without a holder no retained messages are read for the session; what is read after the next claim is not
+        // older than this message.
         if session.profile.holder.is_none() {
             return;
         }
         let mut bytes: usize = session.awaiting.values().map(|awaited| awaited.live.bytes()).sum();
-        let awaited_before = session.awaiting.len();
-        session.awaiting.retain(|filter, Awaited { live, .. }| {
+        for (filter, Awaited { live, .. }) in &mut session.awaiting {
             let others = bytes - live.bytes();
-            if !filter.parse::<Filter>().is_ok_and(|filter| filter.matches(name)) || !live.note(name.as_str(), index) {
-                return true;
+            if filter.parse::<Filter>().is_ok_and(|filter| filter.matches(name)) && live.note(name.as_str(), index) {
+                if others + live.bytes() > limit {
+                    live.shrink_to(limit.saturating_sub(others) / 2);
+                }
+                bytes = others + live.bytes();
+                self.dirty.subscriptions.insert((id, filter.clone()));
             }
-            self.dirty.subscriptions.insert((id, filter.clone()));
-            let fits = others + live.bytes() <= limit;
-            bytes = others + if fits { live.bytes() } else { 0 };
-            fits
-        });
-        let missed = (awaited_before - session.awaiting.len()) as u64;
-        if missed > 0 {
-            session.inbox.counters.missed += missed;
-            self.dirty.counters.insert(id);
-            self.effects.push(Effect::Missed(missed));
         }
     }
 

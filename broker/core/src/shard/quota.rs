@@ -26,7 +26,7 @@ impl ShardState {
         Outcome::Done
     }
 
-    /// Returns whether one more subscription or share with this text fits, also if its filter is new.
+    /// Returns whether one more subscription or share with this text fits. Its filter is assumed to be new.
     pub(super) fn has_room_for_filter(&self, text: &str) -> bool {
         let needed = subscription_bytes(text) + route_bytes(text);
         self.subscription_limit.is_none_or(|limit| self.subscription_bytes + needed <= limit)

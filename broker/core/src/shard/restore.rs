@@ -21,7 +21,7 @@
 //! | `l` | the limit of all subscriptions, in bytes |
 //! | `o`, key | numbers of an exactly-once key that were seen (`Seen`) |
 //!
-//! Below format level 4 the subscriptions of a session are packed into its rows `s` and `a`. Above it they move to rows `u` when
+//! Below format level 4 the subscriptions of a session are packed into its rows `s` and `a`. From level 4 on they move to rows `u` when
 //! the session changes the next time.
 
 use std::collections::BTreeSet;
@@ -109,7 +109,7 @@ impl ShardState {
     ///
     /// # Errors
     /// Returns [`Unreadable`] for a row of an unknown kind, a value that cannot be decoded, or a row of a session that
-    /// is missing.
+    /// is missing. From format level 4 on, slots without a session are those that are still to be swept.
     pub fn restore(stored: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> Result<Self, Unreadable> {
         let mut state = Self::default();
         let mut later: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();

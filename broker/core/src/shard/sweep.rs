@@ -38,7 +38,7 @@ impl ShardState {
             held.filter(|(_, holder)| Some(holder.epoch) <= self.ended_epoch(holder.node)).map(|(id, _)| id).collect();
     }
 
-    /// Takes their holders from at most `most` abandoned sessions.
+    /// Makes at most `most` abandoned sessions offline, or ends them.
     pub(super) fn end_abandoned(&mut self, most: usize, rows: &mut dyn Rows) {
         for _ in 0..most {
             let Some(id) = self.abandoned.pop_first() else { return };
@@ -47,7 +47,8 @@ impl ShardState {
         }
     }
 
-    /// Does the part of one entry. Below [`BOUNDED_ENTRIES`] that is all: earlier versions cannot read slots without an inbox.
+    /// Does as much of the work as one entry may. Below [`BOUNDED_ENTRIES`] it leaves none, because earlier versions cannot read slots
+    /// without an inbox.
     pub(super) fn sweep(&mut self, rows: &mut dyn Rows) {
         self.end_abandoned(SESSIONS_PER_ENTRY, rows);
         let mut left = if self.has_bounded_entries() { SLOTS_PER_ENTRY } else { usize::MAX };

@@ -12,7 +12,8 @@ use super::open::Connection;
 use super::replies::{Order, Reply};
 use crate::session::{Session, Sessions, Subscription};
 
-/// Filters that one packet may always name; more if a session may have more. A packet of 256 KiB has room for 65,000 equal ones.
+/// Filters that one packet may always name; more if a session may have more. The limit of a session does not bound a packet,
+/// which may repeat one filter until it no longer fits into a log entry.
 const FILTERS_PER_PACKET: usize = 10_000;
 
 impl<N: Sessions, G: Guard> Connection<N, G> {

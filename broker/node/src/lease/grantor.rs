@@ -111,7 +111,8 @@ impl Grantor {
         loop {
             let now = *leadership.borrow_and_update();
             match &term {
-                Some(known) if now.ours && known.number == now.term => {}
+                // Kept while no majority answers: the ends of epochs that it has proposed may still be committed.
+                Some(known) if known.number == now.term => {}
                 _ if now.ours => term = Some(Term::new(now.term)),
                 _ => term = None,
             }
@@ -121,7 +122,7 @@ impl Grantor {
                 request = self.requests.recv() => match request { Some(request) => Some(request), None => return },
                 _ = tick.tick() => None,
             };
-            let Some(term) = &mut term else { continue };
+            let Some(term) = term.as_mut().filter(|_| now.ours) else { continue };
             self.round(term, first).await;
         }
     }

@@ -63,6 +63,16 @@ struct Progress {
     preparing: Option<Duration>,
 }
 
+impl Progress {
+    /// Extends the lease that is being prepared. Returns `false` if there is none, or if it has lapsed: SUBACKs may not have waited
+    /// for this node since, so the filters that it has fetched are not complete.
+    fn extend_preparation(&mut self, until: Duration, now: Duration) -> bool {
+        let Some(preparing) = self.preparing.as_mut().filter(|preparing| now < **preparing) else { return false };
+        *preparing = until.max(*preparing);
+        true
+    }
+}
+
 /// Next step of the holder after the answer to a renewal.
 #[derive(Debug)]
 enum Next {
@@ -162,7 +172,8 @@ impl<S: HolderContext> Holder<S> {
                 Some(()) = preparing.next() => self.on_prepared(&mut progress),
             }
             // An epoch that never had a lease has no clients to close.
-            let until = self.lease.state.borrow().until;
+            // A node that is granted leases keeps them while it prepares, which may take until another epoch has ended.
+            let until = self.lease.state.borrow().until.map(|until| until.max(progress.preparing.unwrap_or_default()));
             if until.is_some_and(|until| clock::now() > until + self.close_clients_after) {
                 return false;
             }
@@ -198,12 +209,10 @@ impl<S: HolderContext> Holder<S> {
             Verdict::Ended => return Next::End,
         };
         let until = sent + self.duration;
-        let lapsed = !self.lease.state.borrow().is_valid();
-        if let (Some(preparing), false) = (&mut progress.preparing, anew) {
-            *preparing = until.max(*preparing);
+        if !anew && progress.extend_preparation(until, clock::now()) {
             return Next::Renew;
         }
-        if lapsed || anew {
+        if anew || progress.preparing.is_some() || !self.lease.state.borrow().is_valid() {
             progress.preparing = Some(until);
             return Next::Prepare { commit };
         }
@@ -237,6 +246,15 @@ impl<S: HolderContext> Holder<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_preparation_does_not_outlive_a_lapse() {
+        let seconds = Duration::from_secs;
+        let mut progress = Progress { preparing: Some(seconds(3)), ..Progress::default() };
+        assert!(progress.extend_preparation(seconds(5), seconds(2)));
+        assert!(progress.extend_preparation(seconds(7), seconds(4)));
+        assert!(!progress.extend_preparation(seconds(11), seconds(8)));
+    }
 
     #[test]
     fn a_refusal_and_a_leader_that_does_not_answer_are_told_apart() {

@@ -1,8 +1,8 @@
 //! Handover of leaderships by a node that is cut off from a part of the cluster; one task per node.
 //!
 //! Raft keeps a leader that a majority follows, also if another node cannot send to it. Invariant: a leadership moves only
-//! from a node without a lease to one with a lease that hears a member which the first one does not reach. A slow node, a
-//! start and a member that is down therefore move nothing.
+//! from a node without a lease to one with a lease that does not hear it, or hears a member which it does not reach. A node
+//! that is slow in applying, a start and a member that is down therefore move nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use futures::future::join_all;
 use tracing::{debug, info};
 
 use super::{Membership, voters_of};
+use crate::lease::Report;
 use crate::network::Reports;
 
 /// Consecutive rounds of reports that must name a successor before it gets a leadership.
@@ -22,12 +23,13 @@ const ROUNDS: u32 = 3;
 struct Successors(BTreeMap<NodeId, u32>);
 
 impl Successors {
-    /// Takes in a round of reports, and returns the members that may take leaderships over.
-    fn after(&mut self, reports: &Reports) -> Vec<NodeId> {
+    /// Takes in a round of reports, and returns the members that may take leaderships over from the node `own`.
+    fn after(&mut self, reports: &Reports, own: NodeId) -> Vec<NodeId> {
         let is_unreached = |node: &NodeId| reports.get(node).is_some_and(Option::is_none);
+        let is_better = |report: &Report| !report.reaches.contains(&own) || report.reaches.iter().any(is_unreached);
         let former = std::mem::take(&mut self.0);
         for (node, report) in reports {
-            if report.as_ref().is_some_and(|report| report.has_lease && report.reaches.iter().any(is_unreached)) {
+            if report.as_ref().is_some_and(|report| report.has_lease && is_better(report)) {
                 self.0.insert(*node, former.get(node).map_or(1, |rounds| rounds.saturating_add(1)));
             }
         }
@@ -46,7 +48,7 @@ impl Membership {
                 successors = Successors::default();
                 continue;
             }
-            let found = successors.after(&self.node.network.reports(lease / 3).await);
+            let found = successors.after(&self.node.network.reports(lease / 3).await, self.node.id());
             join_all(self.groups_led_without_lease().into_iter().map(|group| self.hand_over(group, &found))).await;
         }
     }
@@ -76,13 +78,13 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::Report;
 
+    const OWN: NodeId = NodeId::new(3);
     const FAR: NodeId = NodeId::new(1);
     const NEAR: NodeId = NodeId::new(2);
 
     fn report(has_lease: bool, reaches: &[NodeId]) -> Report {
-        Report { has_lease, reaches: reaches.to_vec(), ..Report::default() }
+        Report { has_lease, reaches: [reaches, &[OWN]].concat(), ..Report::default() }
     }
 
     #[test]
@@ -98,9 +100,16 @@ mod tests {
         ];
         let mut successors = Successors::default();
         for (case, reports) in harmless {
-            assert!((0..10).all(|_| successors.after(&reports).is_empty()), "{case}");
-            assert!((1..ROUNDS).all(|_| successors.after(&cut).is_empty()), "{case}");
-            assert_eq!(successors.after(&cut), [NEAR], "{case}");
+            assert!((0..10).all(|_| successors.after(&reports, OWN).is_empty()), "{case}");
+            assert!((1..ROUNDS).all(|_| successors.after(&cut, OWN).is_empty()), "{case}");
+            assert_eq!(successors.after(&cut, OWN), [NEAR], "{case}");
         }
+    }
+
+    #[test]
+    fn a_node_that_the_others_cannot_call_hands_over() {
+        let deaf = |other| Some(Report { has_lease: true, reaches: vec![other], ..Report::default() });
+        let (mut successors, reports) = (Successors::default(), Reports::from([(FAR, deaf(NEAR)), (NEAR, deaf(FAR))]));
+        assert_eq!((0..ROUNDS).map(|_| successors.after(&reports, OWN)).last(), Some(vec![FAR, NEAR]));
     }
 }

@@ -167,7 +167,11 @@ impl NodeSession {
             limits: self.context.limits(),
         };
         let joined = self.context.shard_client_of(&share).call(Operation::Join(join)).await;
-        granted(joined, 1).await.first().copied().unwrap_or(ReasonCode::UnspecifiedError)
+        let code = granted(joined, 1).await.first().copied().unwrap_or(ReasonCode::UnspecifiedError);
+        if code == ReasonCode::QuotaExceeded {
+            local.shares.lock().joined.remove(&share);
+        }
+        code
     }
 
     /// Leaves the shares among the filters. Returns whether the session was a member, per filter.

@@ -17,8 +17,8 @@ use super::wire::FromTransient;
 use crate::channel::tell;
 use crate::frame;
 
-/// Bytes of filters from which a frame is full; below the limit of a message between nodes.
-const MAX_FRAME_BYTES: usize = 16 << 20;
+/// Bytes of filters from which a frame is full. As many as possible, since earlier versions read a single frame only.
+const MAX_FRAME_BYTES: usize = covey_raft::MAX_MESSAGE - (128 << 10);
 
 /// Stream to a node that follows the filters.
 type Follower = mpsc::UnboundedSender<Result<Frame, Status>>;
@@ -57,7 +57,7 @@ impl Filters {
         Arc::new(Self { limit, state: Mutex::default() })
     }
 
-    /// Returns whether one more subscription fits, also if its filter is new.
+    /// Returns whether one more subscription fits. Its filter is assumed to be new.
     pub(crate) fn has_room_for(&self, filter: &str) -> bool {
         let (mut state, limit) = (self.state.lock(), self.limit);
         let has_room = state.bytes + subscription_bytes(filter) + route_bytes(filter) <= limit;
@@ -86,7 +86,7 @@ impl Filters {
                 tell(&follower, Ok(frame::encode(&FromTransient::StatePart(std::mem::take(&mut filters)))));
                 bytes = 0;
             }
-            // Its length and its QoS take up to four bytes.
+            // The length and the QoS of a filter take up to four bytes.
             bytes += filter.len() + 4;
             filters.extend(counts.highest().map(|qos| (filter.clone(), qos)));
         }

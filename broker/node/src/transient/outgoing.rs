@@ -205,7 +205,7 @@ impl Outgoing {
         stream.to.send(hello).map_err(closed)?;
         let mut tick = tokio::time::interval(ping);
         self.state.lock().heard = clock::now();
-        // Not used before they are complete: this node may hold a lease and match publishes meanwhile.
+        // The filters are not used before all parts have come: this node may hold a lease and match publishes meanwhile.
         let mut parts = Vec::new();
         loop {
             let frame = tokio::select! {

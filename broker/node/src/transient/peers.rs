@@ -101,7 +101,7 @@ impl Peers {
     /// Waits until, for each other node whose epoch is open now, its filters are known here or that epoch has ended.
     ///
     /// That includes nodes without a lease: they keep their transient sessions, and serve them again if they get a lease in the
-    /// same epoch. A SUBACK of a later epoch waits for this node instead.
+    /// same epoch. A SUBACK of a later epoch waits for this node instead, as long as it is leased.
     pub(crate) async fn sync_all(&self) {
         let open: Vec<(NodeId, NodeEpoch)> = {
             let state = self.meta.state.read();

@@ -148,7 +148,7 @@ fn the_live_copies_of_a_session_are_bounded_in_bytes() {
     let publication = Publication { retained_index: Some(1), ..publication(&topic, String::new()) };
     let (_, bytes) = shard.cost(vec![Operation::Enqueue(Enqueue { sender: sender(9, 1), publication })]);
     assert!(bytes < 2 << 20, "{bytes}");
-    assert!(shard.state.session_of("c").unwrap().1.inbox.has_missed(), "the readings that were given up are counted");
+    assert_eq!(shard.state.awaiting("c", owner).len(), 256, "the retained messages are still to come");
     assert_eq!(shard.queued("c").len(), 1, "the live copy is not affected");
 }
 

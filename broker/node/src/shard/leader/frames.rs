@@ -184,7 +184,10 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation, outcome
                 term.readings.ask(client, *owner, &wanted.filter, id);
             }
         }
-        Operation::Unsubscribe { client, owner, filters } => term.readings.end(client, *owner, filters),
+        Operation::Unsubscribe { client, owner, filters } => {
+            term.readings.have_unsubscribed.insert(*owner);
+            term.readings.end(client, *owner, filters);
+        }
         // Acknowledgements of the former connection are committed before the session changes hands.
         Operation::End(_) | Operation::Claim(_) => flush_acknowledgements(term),
         _ => {}

@@ -11,7 +11,7 @@
 //! them. Retained messages fill at most half of an inbox, so that neither they nor live messages are missed because of them,
 //! unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use covey_core::shard::{Operation, Outcome, Publication, Session, ShardState};
@@ -65,6 +65,9 @@ pub(super) struct Size {
 pub(super) struct Readings {
     /// Connections that await retained messages, by client id.
     readers: HashMap<Box<str>, Reader>,
+    /// Connections that have sent an UNSUBSCRIBE in this term. It may not be applied yet, and a later subscription of the filter
+    /// must not inherit the position of the former one.
+    pub(super) have_unsubscribed: HashSet<OwnerEpoch>,
     /// Slices that are being read; `None` for a reading that has ended.
     reads: FuturesUnordered<BoxFuture<'static, Option<Slice>>>,
 }
@@ -193,6 +196,7 @@ impl Readings {
 
     /// Ends all readings of a connection that has lost its session.
     pub(super) fn close(&mut self, client: &str, owner: OwnerEpoch) {
+        self.have_unsubscribed.remove(&owner);
         if self.readers.get(client).is_some_and(|reader| reader.owner <= owner) {
             self.readers.remove(client);
         }
@@ -208,6 +212,7 @@ impl Leader {
             Some((profile.subscriptions.get(&filter)?.no_local, session.last_retained(&filter).map(Box::<str>::from)))
         });
         let (Some((no_local, last)), Ok(parsed)) = (found, filter.parse()) else { return };
+        let last = last.filter(|_| !term.readings.have_unsubscribed.contains(&owner));
         let Some(reader) = term.readings.reader(&client, owner) else { return };
         let wanted = reader.wanted.entry(filter.clone()).or_default();
         if wanted.reading.is_some() {
@@ -216,7 +221,7 @@ impl Leader {
         let ended = CancellationToken::new();
         wanted.reading = Some(ended.clone().drop_guard());
         let mut reading = Reading::new(parsed, &client, no_local);
-        // An earlier connection or leader has got this far. A SUBSCRIBE that is not applied yet wants all messages again.
+        // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
         if let Some(last) = last.filter(|_| wanted.passes == 0) {
             reading = reading.behind(&last);
         }

@@ -73,8 +73,9 @@ impl Fault {
             Self::KillOthers => kill_others(cluster, load, broker).await?,
             Self::Pause => pause(cluster, load, broker).await?,
             Self::CutOutgoing => cut(cluster, others(broker).map(|other| (broker, other)), load.flows()).await?,
-            // The broker keeps the shards that it leads, so their sessions wait for the end of the cut.
-            Self::CutIncoming => cut(cluster, others(broker).map(|other| (other, broker)), async { Ok(()) }).await?,
+            Self::CutIncoming => {
+                cut(cluster, others(broker).map(|other| (other, broker)), flows_past(cluster, load, broker)).await?
+            }
             Self::ClockJump => jump(cluster, load, broker).await?,
             Self::SlowDisk => slow_down(cluster, load, broker).await?,
             Self::SyncError => fail_syncs(cluster, load, broker).await?,
@@ -165,6 +166,11 @@ async fn cut(cluster: &Cluster, pairs: [(usize, usize); 2], meanwhile: impl Futu
     meanwhile.await?;
     ensure!(cluster.hits(pairs[0].0)? > before, "nothing was lost");
     pairs.into_iter().try_for_each(|(from, to)| cluster.set(from, Switch::LostTo(to), 0))
+}
+
+/// Waits until messages flow although the broker cannot be called. If it leads meta, the others lose their leases instead.
+async fn flows_past(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> {
+    if others(broker).iter().any(|other| cluster.has_said(*other, "epoch over")) { Ok(()) } else { load.flows().await }
 }
 
 /// Offline sessions, which expire after half an hour, and a connection to the broker must outlast the jumps.

@@ -39,7 +39,7 @@ pub(super) struct Waiting {
     pub(super) retained: Vec<(Box<str>, OwnerEpoch, Box<str>)>,
 }
 
-/// Bytes of routes from which a change is full: a few thousand short filters, or under 1 MiB of text. An entry above the limit
+/// Charged bytes of routes from which a change is full: a few thousand short filters, or under 1 MiB of text. An entry above the limit
 /// between nodes could never be replicated, and would stop the meta group.
 const MAX_CHANGE_BYTES: u64 = 4 << 20;
 
@@ -77,6 +77,8 @@ pub(super) struct Routes {
     confirmed: HashMap<Box<str>, QoS>,
     /// Filters whose route may differ from `published`.
     dirty: BTreeSet<Box<str>>,
+    /// First filter that did not fit into the last change. The next one begins with it, so that no filter waits for ever.
+    full_at: Box<str>,
     /// SUBSCRIBEs that wait for confirmations.
     waiting: Vec<Waiting>,
     /// Whether any of them may be ready: one was added, or a route or a confirmation has changed.
@@ -104,6 +106,7 @@ impl Routes {
             published: BTreeMap::new(),
             confirmed: HashMap::new(),
             dirty: BTreeSet::new(),
+            full_at: Box::default(),
             waiting: Vec::new(),
             may_be_ready: false,
             publishing: true,
@@ -222,9 +225,14 @@ impl Routes {
     /// Takes the next routes that differ from meta, as many as fit into one entry.
     fn take_changes(&mut self, state: &ShardState) -> Changes {
         let (mut changes, mut bytes) = (Changes::new(), 0);
-        while bytes < MAX_CHANGE_BYTES
-            && let Some(filter) = self.dirty.pop_first()
-        {
+        let mut later = self.dirty.split_off(&std::mem::take(&mut self.full_at));
+        while let Some(filter) = later.pop_first().or_else(|| self.dirty.pop_first()) {
+            if bytes >= MAX_CHANGE_BYTES {
+                self.full_at.clone_from(&filter);
+                self.dirty.insert(filter);
+                self.dirty.append(&mut later);
+                break;
+            }
             let wanted = state.route_qos(&filter);
             if wanted != self.published.get(&filter).map(|published| published.qos) {
                 bytes += route_bytes(&filter);
