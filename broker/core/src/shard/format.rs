@@ -265,7 +265,7 @@ fn rows(samples: &mut Samples) {
     samples.add("row.q", &Receiving { last: 1066, numbers: BTreeMap::from([(1067, 1068), (1069, 1070)]) });
     let mut live = LiveCopies::default();
     live.note("a/b", 1071);
-    let awaiting = Awaiting::from([("a/+".into(), Awaited { live: live, after: None })]);
+    let awaiting = Awaiting::from([("a/+".into(), Awaited { live, after: None })]);
     samples.add("row.a", &awaiting);
     samples.add(
         "row.p",

@@ -23,6 +23,7 @@ pub(crate) fn any_filter() -> impl Strategy<Value = Filter> {
 }
 
 /// Returns the shortest time of five runs. Tests compare two such times, so that the load of the machine does not matter.
+#[expect(clippy::disallowed_types, reason = "the test reads the clock, not the state machine")]
 pub(crate) fn fastest(mut work: impl FnMut()) -> std::time::Duration {
     let run = |_| {
         let began = std::time::Instant::now();

@@ -332,6 +332,15 @@ fn any_claim(client: &'static str) -> impl Strategy<Value = Operation> {
     })
 }
 
+/// Any operation that sets a level or a limit.
+fn any_rule() -> impl Strategy<Value = Operation> {
+    prop_oneof![
+        2 => (ORDERED_CLAIMS..=BOUNDED_ENTRIES).prop_map(|level| Operation::Upgrade { level }),
+        1 => (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
+        1 => (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
+    ]
+}
+
 /// Any operation, with few names, so that operations affect each other.
 fn any_operation() -> impl Strategy<Value = Operation> {
     let client = prop::sample::select(vec!["a", "b", "c"]);
@@ -383,7 +392,6 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         (1_u64..4, owner.clone(), 0_u64..4).prop_map(|(session, owner, sequence)| {
             Operation::DropExpired { session, owner, sequences: vec![InboxSeq::new(sequence)] }
         }),
-        (ORDERED_CLAIMS..=BOUNDED_ENTRIES).prop_map(|level| Operation::Upgrade { level }),
         (client.clone(), owner.clone(), filter, any::<bool>()).prop_map(|(client, owner, filter, last)| {
             let messages = vec![publication("t", "retained".into())];
             Operation::DeliverRetained { client: client.into(), owner, filter: filter.into(), messages, last }
@@ -392,8 +400,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         (client, owner).prop_map(|(client, owner)| Operation::WillDue { client: client.into(), owner }),
         (1_u64..3, 1_u64..3)
             .prop_map(|(node, epoch)| Operation::NodeDown { node: NodeId::new(node), epoch: NodeEpoch::new(epoch) }),
-        (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
-        (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
+        any_rule(),
         share::any_operation(),
     ]
 }

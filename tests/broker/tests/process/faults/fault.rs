@@ -74,7 +74,7 @@ impl Fault {
             Self::Pause => pause(cluster, load, broker).await?,
             Self::CutOutgoing => cut(cluster, others(broker).map(|other| (broker, other)), load.flows()).await?,
             Self::CutIncoming => {
-                cut(cluster, others(broker).map(|other| (other, broker)), flows_past(cluster, load, broker)).await?
+                cut(cluster, others(broker).map(|other| (other, broker)), flows_past(cluster, load, broker)).await?;
             }
             Self::ClockJump => jump(cluster, load, broker).await?,
             Self::SlowDisk => slow_down(cluster, load, broker).await?,
