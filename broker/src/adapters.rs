@@ -102,6 +102,7 @@ impl connection::Principal for Principal {
     }
 
     fn may_publish(&self, client_id: &str, topic: &str, qos: QoS, retain: bool) -> Result<(), Denied> {
+        // `Self::` names the inherent method in `access::users`, here and below.
         allowed(self, Self::may_publish(self, client_id, topic, qos, retain))
     }
 

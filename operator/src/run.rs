@@ -134,7 +134,7 @@ async fn learn_platform(context: &Context, shutdown: &CancellationToken) {
     }
 }
 
-/// Waits until the API server serves both custom resources. Meanwhile `/readyz` reports which are missing. One namespace
+/// Waits until the API server serves the custom resources. Meanwhile `/readyz` reports which are missing. One namespace
 /// that can be read is enough: the others, for example one whose Role is gone, must not hold it up.
 async fn await_definitions(client: &Client, options: &Options, readiness: &Readiness) {
     loop {

@@ -100,6 +100,7 @@ impl Peer for PeerService {
     }
 
     async fn renew(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        // An empty frame asks for this node's report, not for a lease.
         if request.get_ref().data.is_empty() {
             return Ok(Response::new(frame::encode(&self.membership.report())));
         }

@@ -22,6 +22,9 @@ pub enum FormError {
     /// The request has no valid cluster id.
     #[error("the cluster id is not a UUID")]
     ClusterId,
+    /// The request has a member without a valid node id.
+    #[error("the id of a member is not a node id")]
+    MemberId,
     /// The request does not list this node.
     #[error("this node ({0}) is not among the members")]
     NotListed(NodeId),
@@ -42,7 +45,7 @@ impl Membership {
             let cluster = Uuid::parse_str(&request.cluster_id).map_err(|_| FormError::ClusterId)?;
             let mut members = BTreeMap::new();
             for member in &request.members {
-                let id = member.node_id.parse().map_err(|_| FormError::NotListed(self.identity.node()))?;
+                let id = member.node_id.parse().map_err(|_| FormError::MemberId)?;
                 members.insert(id, Member { ordinal: Ordinal::new(member.ordinal) });
             }
             if !members.contains_key(&self.identity.node()) {

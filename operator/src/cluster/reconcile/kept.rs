@@ -44,16 +44,16 @@ pub(crate) struct AppliedState {
     pub(super) certificates: Option<certificates::Report>,
 }
 
-/// Returns the inputs of a pass, and when its users were last read as a whole. With `is_read` they are read, except users
+/// Returns the inputs of a pass, and when its users were last read as a whole. With `must_read` they are read, except users
 /// that have not changed, if watches report changes. Returns `None` if the cluster does not exist or is being deleted.
 pub(super) async fn inputs(
     context: &Context,
     key: &Key,
     kept: Option<KeptInputs>,
-    is_read: bool,
+    must_read: bool,
     is_watched: bool,
 ) -> Result<Option<(Inputs, Instant)>, Error> {
-    if !is_read {
+    if !must_read {
         return Ok(kept.map(|kept| (kept.inputs, kept.read_at)));
     }
     let kept = kept.filter(|kept| is_watched && kept.read_at.elapsed() < FULL_READ);

@@ -100,8 +100,8 @@ async fn pass(context: &Arc<Context>, key: &Key, version: Option<&str>) -> Resul
     let mut memory = memory.lock().await;
     // Before the inputs are read: a change during the read starts another pass that reads them again.
     let seen = context.changes.of(key);
-    let is_read = !memory.kept.as_ref().is_some_and(|kept| kept.is_current(seen, version));
-    let inputs = kept::inputs(context, key, memory.kept.take(), is_read, version.is_some());
+    let must_read = !memory.kept.as_ref().is_some_and(|kept| kept.is_current(seen, version));
+    let inputs = kept::inputs(context, key, memory.kept.take(), must_read, version.is_some());
     let Some((inputs, read_at)) = Box::pin(inputs).await? else {
         // It does not exist, or is being deleted.
         context.fleet.leave(key);
@@ -128,7 +128,7 @@ async fn pass(context: &Arc<Context>, key: &Key, version: Option<&str>) -> Resul
     };
     let about = inputs.cluster.object_ref(&());
     let (scale, growth, applied) = (scale::Step::Done, None, None);
-    let mut pass = Pass { context, about, basics, validated, inputs, is_read, scale, growth, applied };
+    let mut pass = Pass { context, about, basics, validated, inputs, must_read, scale, growth, applied };
     let action = Box::pin(pass.run(certificates, &mut memory)).await;
     let is_unchanged = pass.applied.is_some() && pass.applied == memory.applied;
     memory.applied = pass.applied.take();
@@ -205,7 +205,7 @@ struct Pass<'a> {
     validated: Result<ValidatedCluster, Blocked>,
     inputs: Inputs,
     /// Whether this pass has read the inputs, instead of an earlier one.
-    is_read: bool,
+    must_read: bool,
     /// Next step of a change of the cluster's size.
     scale: scale::Step,
     /// How far the volumes are from the size in the spec. Absent while the spec is not applied.
@@ -215,6 +215,8 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
+    /// Asks the nodes; projects, records and pushes the access document; resizes; applies the children; forms; rolls; reports.
+    /// A changed rule needs only `project_users`, `write_record`, `push` and `report`.
     async fn run(&mut self, certificates: Result<(), apply::Error>, memory: &mut Memory) -> Result<Action, Error> {
         let mut nodes = self.nodes(&self.inputs.pods, memory).await;
         self.replace_lost_volume(&mut nodes).await;
@@ -382,7 +384,7 @@ impl Pass<'_> {
             failures.extend(self.keep_budget(nodes, memory).await.err());
             return Applied::without_workload(failures);
         }
-        let outcome = apply::apply_children(self.context, &children, &memory.children, self.is_read);
+        let outcome = apply::apply_children(self.context, &children, &memory.children, self.must_read);
         let outcome = Box::pin(outcome).await;
         memory.children = outcome.known;
         surplus::delete_services(client, &children, &mut memory.services).await;
