@@ -31,7 +31,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[command(version, propagate_version = true)]
 struct Cli {
     /// Log filter, for example `info,covey_node=debug`.
-    #[arg(long, env = "COVEY_LOG", default_value = "info,openraft=error,fjall=warn,lsm_tree=warn", global = true)]
+    #[arg(long, env = "COVEY_LOG", default_value = "info,openraft=error,lsm_tree=warn", global = true)]
     log: String,
     /// Log in JSON, one object per line.
     #[arg(long, env = "COVEY_LOG_JSON", global = true)]

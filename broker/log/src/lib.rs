@@ -4,8 +4,8 @@
 //! Invariant: opening refuses before it changes anything, so a disk that is refused can still be examined, moved back
 //! or repaired by a human.
 //!
-//! This crate does not know what the log's records mean; `covey-raft` does, and it keeps its state store and snapshots
-//! beside the log itself. Start reading in [`segment`].
+//! This crate does not know what the log's records mean; `covey-raft` does, and it keeps its state store beside the log.
+//! Start reading in [`segment`].
 
 pub mod fs;
 pub mod marker;

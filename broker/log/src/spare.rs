@@ -14,7 +14,7 @@ use crate::space::Space;
 
 /// Name of the file in the data directory.
 const FILE: &str = "spare";
-/// Size of the file on a volume from 1 GiB on. After a start the state store may write 8 MiB for each of ten groups.
+/// Size of the file on a volume from 1 GiB on. After a start the state store may write a checkpoint for each of ten groups.
 const MAX_BYTES: u64 = 128 << 20;
 
 fn size(space: Space) -> u64 {
@@ -39,7 +39,7 @@ pub fn keep(dir: &Path, config: &config::Storage) -> io::Result<()> {
     Ok(fallocate(file, FallocateFlags::empty(), 0, size(space))?)
 }
 
-/// Deletes the file if the volume has less free space than the file is to provide. Returns whether it did.
+/// Deletes the file if less than its size is free. Returns whether it was deleted.
 ///
 /// # Errors
 /// A file operation failed.

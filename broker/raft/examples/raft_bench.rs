@@ -89,7 +89,8 @@ async fn loads(seconds: u64) {
 
 async fn catch_up() {
     let check_every = Duration::from_millis(5);
-    let tuning = Tuning { snapshot_entries: u64::from(ROWS), check_every, snapshot_rate: None, ..Tuning::default() };
+    let tuning =
+        Tuning { checkpoint_every: Duration::from_secs(1), check_every, snapshot_rate: None, ..Tuning::default() };
     let mut cluster = TestCluster::formed(tuning).await;
     let leader = cluster.cluster(cluster.leader(GROUP).await);
     let begun = Instant::now();
@@ -100,12 +101,9 @@ async fn catch_up() {
         }
     }
     println!("{ROWS} rows of {ROW_BYTES} B proposed in {:?}", begun.elapsed());
-    let begun = Instant::now();
-    while leader.status(GROUP).snapshot == 0 {
-        sleep(Duration::from_millis(1)).await;
+    while leader.status(GROUP).purged < u64::from(ROWS) {
+        sleep(Duration::from_millis(10)).await;
     }
-    println!("snapshot on the leader's disk after {:?}, the followers made theirs meanwhile", begun.elapsed());
-    sleep(Duration::from_secs(2)).await;
     cluster.start(4, 3).await;
     let begun = Instant::now();
     leader.set_voters(GROUP, members(&[(1, 0), (2, 1), (3, 2)]), members(&[(4, 3)])).await.unwrap();

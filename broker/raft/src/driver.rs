@@ -1,12 +1,11 @@
-//! Driver of a group's [`StateMachine`](super::StateMachine): applies entries, makes snapshots and installs them.
+//! Driver of a group's [`StateMachine`](super::StateMachine): applies entries, and hands out and installs snapshots.
 //!
-//! Called by openraft's state machine worker, one call at a time; rows and snapshots are written in the background.
-//! Invariants: rows, applied id and membership change together; effects and answers are sent when the rows can be read;
-//! an installed snapshot is durable before `install_snapshot` returns; there is a snapshot whenever the log was purged.
+//! Called by openraft's state machine worker, one call at a time; checkpoints are written in the background. A snapshot is the
+//! last checkpoint. Invariants: rows, applied id and membership change together; effects and answers are sent when the rows can
+//! be read; an installed snapshot is durable before `install_snapshot` returns.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,16 +21,19 @@ use tokio::time::Instant;
 use super::log_store::LogStore;
 use super::raft::{LeaderId, LogId, SnapshotMeta, StoredMembership, Types, command_len};
 use super::rows::Rows;
-use super::snapshot::{SnapshotFile, SnapshotStore};
-use super::state_store::{Applied, GroupStore};
+use super::snapshot::meta_of;
+use super::state_store::{Applied, GroupStore, Step, View};
 use super::types::{Fatal, StateMachine, StoreError};
 
-type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Arc<SnapshotFile>>;
+/// A checkpoint in openraft's form.
+pub(super) type Snapshot = openraft::type_config::alias::SnapshotOf<Types, View>;
 
 /// Time after which other tasks get their turn while more entries wait.
 const TURN: Duration = Duration::from_millis(1);
 /// Most entries that are taken from openraft at a time.
 const CHUNK: usize = 1024;
+/// Bytes of memory that an entry of the log takes besides its command.
+const ENTRY_BYTES: u64 = 128;
 
 /// Watched state of a group's applying.
 pub(super) struct Progress {
@@ -39,8 +41,6 @@ pub(super) struct Progress {
     pub(super) applied: watch::Sender<u64>,
     /// Leader that proposed the last applied entry.
     pub(super) leader: watch::Sender<Option<LeaderId>>,
-    /// Bytes of commands applied since the last snapshot was started.
-    pub(super) unsaved: AtomicU64,
 }
 
 impl Progress {
@@ -53,7 +53,8 @@ impl Progress {
 
 impl From<StoreError> for io::Error {
     fn from(error: StoreError) -> Self {
-        Self::other(error)
+        // openraft keeps only the text of an error, not its causes.
+        Self::other(super::group::chain(&error))
     }
 }
 
@@ -87,10 +88,6 @@ struct GroupMachine {
     group: GroupId,
     /// Applied rows.
     store: Arc<GroupStore>,
-    /// Snapshot files.
-    snapshots: Arc<SnapshotStore>,
-    /// The group's log.
-    log: LogStore,
     /// Watched state.
     progress: Arc<Progress>,
     /// Called if the group cannot continue.
@@ -102,8 +99,8 @@ struct GroupMachine {
 /// Drives the state machine of one group on behalf of openraft.
 pub(super) struct Driver {
     shared: Arc<GroupMachine>,
-    /// The last write of collected rows, if its result was not looked at.
-    flush: Option<JoinHandle<Result<(), StoreError>>>,
+    /// The last checkpoint that it began, if its result was not looked at.
+    checkpoint: Option<JoinHandle<Result<(), StoreError>>>,
 }
 
 /// Answers to send when the rows can be read.
@@ -115,44 +112,42 @@ impl Driver {
         group: GroupId,
         machine: Box<dyn StateMachine>,
         store: Arc<GroupStore>,
-        snapshots: Arc<SnapshotStore>,
-        log: LogStore,
+        log: &LogStore,
         fatal: Fatal,
     ) -> Result<(Self, Arc<Progress>), StoreError> {
         let applied = store.applied();
-        let covered = snapshots.current().and_then(|file| file.index()).unwrap_or(0);
-        let progress = Arc::new(Progress {
-            applied: watch::Sender::new(0),
-            leader: watch::Sender::new(None),
-            // Includes what was applied before the restart; otherwise restarts would postpone the snapshot again and
-            // again.
-            unsaved: AtomicU64::new(log.bytes_between(covered, applied.last.map_or(0, |id| id.index))),
-        });
+        if let Some(purged) = log.purged()?.filter(|purged| Some(*purged) > applied.last) {
+            return Err(StoreError::Lost(format!("it lacks entry {}, which the log no longer has", purged.index)));
+        }
+        let progress = Arc::new(Progress { applied: watch::Sender::new(0), leader: watch::Sender::new(None) });
         let mut applier = Applier { machine, rows: Rows::new(), applied };
-        load(&mut applier, &store)?;
+        applier.load(&store, store.view()?)?;
         progress.publish(applier.applied.last);
-        let applier = Mutex::new(applier);
-        let shared = GroupMachine { group, store, snapshots, log, progress: Arc::clone(&progress), fatal, applier };
-        Ok((Self { shared: Arc::new(shared), flush: None }, progress))
+        let shared =
+            GroupMachine { group, store, progress: Arc::clone(&progress), fatal, applier: Mutex::new(applier) };
+        Ok((Self { shared: Arc::new(shared), checkpoint: None }, progress))
     }
 }
 
-fn load(applier: &mut Applier, store: &GroupStore) -> Result<(), StoreError> {
-    let applied = applier.applied.last.map_or(0, |id| id.index);
-    applier.machine.load(applied, &mut store.view()?.rows())
+impl Applier {
+    /// Replaces the state by that of a checkpoint of the store.
+    fn load(&mut self, store: &GroupStore, mut view: View) -> Result<(), StoreError> {
+        (self.rows, self.applied) = (Rows::new(), view.applied.clone());
+        self.machine.load(self.applied.last.map_or(0, |id| id.index), &mut view)?;
+        store.note_loaded(self.machine.row_bytes());
+        Ok(())
+    }
 }
 
 impl GroupMachine {
-    /// Applies entries for one [`TURN`] or to the last one, then releases effects and answers. Returns whether a flush of the
-    /// store is due.
+    /// Applies entries for one [`TURN`] or to the last one, then releases effects and answers. Returns whether a checkpoint is due.
     fn apply(&self, entries: &mut impl Iterator<Item = EntryResponder<Types>>) -> Result<bool, StoreError> {
         let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
         let mut applier = self.applier.lock();
         let applier = &mut *applier;
-        let (mut waiting, began) = (Waiting::new(), Instant::now());
+        let (mut waiting, mut entry_bytes, began) = (Waiting::new(), 0, Instant::now());
         for (entry, responder) in entries {
-            let bytes = u64::try_from(command_len(&entry)).unwrap_or(u64::MAX);
-            self.progress.unsaved.fetch_add(bytes, Ordering::Relaxed);
+            entry_bytes += ENTRY_BYTES + command_len(&entry) as u64;
             let answer = match entry.payload {
                 EntryPayload::Blank => Bytes::new(),
                 EntryPayload::Normal(command) => {
@@ -169,7 +164,8 @@ impl GroupMachine {
                 break;
             }
         }
-        let is_due = self.store.collect(&mut applier.rows, &applier.applied);
+        let (changes, applied, row_bytes) = (&mut applier.rows, &applier.applied, applier.machine.row_bytes());
+        let is_due = self.store.collect(Step { changes, applied, entry_bytes, row_bytes });
         applier.machine.on_readable();
         self.progress.publish(applier.applied.last);
         for (responder, answer) in waiting {
@@ -178,36 +174,13 @@ impl GroupMachine {
         Ok(is_due)
     }
 
-    fn install(&self, snapshot: &Arc<SnapshotFile>) -> Result<(), StoreError> {
+    fn install(&self, snapshot: View) -> Result<(), StoreError> {
         let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
-        // The file is renamed first: after a crash in between, the restart installs it again.
-        let snapshot = self.snapshots.publish(snapshot)?;
         let mut applier = self.applier.lock();
-        let applied = Applied { last: snapshot.meta.last_log_id, membership: snapshot.meta.last_membership.clone() };
-        self.store.install(&mut snapshot.rows()?, &applied)?;
-        applier.rows = Rows::new();
-        applier.applied = applied;
-        load(&mut applier, &self.store)?;
-        self.progress.unsaved.store(0, Ordering::Relaxed);
+        self.store.install(&snapshot)?;
+        applier.load(&self.store, snapshot)?;
         self.progress.publish(applier.applied.last);
         Ok(())
-    }
-
-    fn builder(&self) -> Builder {
-        self.progress.unsaved.store(0, Ordering::Relaxed);
-        Builder { store: Arc::clone(&self.store), snapshots: Arc::clone(&self.snapshots) }
-    }
-
-    /// Returns the newest snapshot. Makes one if there is none, or if it does not cover the purged part of the log.
-    fn current(&self) -> Result<Option<Arc<SnapshotFile>>, StoreError> {
-        let purged = self.log.purged().map_err(|error| StoreError::Decode(error.into()))?;
-        let current = self.snapshots.current();
-        let covers = current.as_ref().and_then(|file| file.meta.last_log_id) >= purged;
-        if covers {
-            return Ok(current);
-        }
-        tracing::warn!(group = %self.group, "no snapshot covers the purged log; making one");
-        self.builder().build().map(Some)
     }
 }
 
@@ -219,26 +192,25 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 impl Driver {
-    /// Writes the collected rows in the background. Waits for the former write, so that the rows of two writes at most are in
-    /// memory.
-    async fn flush(&mut self) -> Result<(), io::Error> {
-        self.flushed().await?;
+    /// Writes a checkpoint in the background. Waits for the former one, which bounds the rows in memory.
+    async fn begin_checkpoint(&mut self) -> Result<(), io::Error> {
+        self.finish_checkpoint().await?;
         let store = Arc::clone(&self.shared.store);
-        self.flush = Some(tokio::task::spawn_blocking(move || store.flush()));
+        self.checkpoint = Some(tokio::task::spawn_blocking(move || store.checkpoint()));
         Ok(())
     }
 
-    /// Waits for the end of the last write, if there is one.
-    async fn flushed(&mut self) -> Result<(), io::Error> {
-        match self.flush.take() {
-            Some(flush) => Ok(flush.await.map_err(io::Error::other)??),
+    /// Waits for the end of the last checkpoint, if there is one.
+    async fn finish_checkpoint(&mut self) -> Result<(), io::Error> {
+        match self.checkpoint.take() {
+            Some(checkpoint) => Ok(checkpoint.await.map_err(io::Error::other)??),
             None => Ok(()),
         }
     }
 }
 
 impl RaftStateMachine<Types> for Driver {
-    type SnapshotData = Arc<SnapshotFile>;
+    type SnapshotData = View;
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
@@ -250,15 +222,15 @@ impl RaftStateMachine<Types> for Driver {
     where
         S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        if self.flush.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.flushed().await?;
+        if self.checkpoint.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.finish_checkpoint().await?;
         }
         let mut chunks = entries.ready_chunks(CHUNK);
         while let Some(chunk) = chunks.next().await {
             let mut chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter();
             while chunk.len() > 0 {
                 if self.shared.apply(&mut chunk)? {
-                    self.flush().await?;
+                    self.begin_checkpoint().await?;
                 }
                 if chunk.len() > 0 {
                     tokio::task::yield_now().await;
@@ -269,45 +241,31 @@ impl RaftStateMachine<Types> for Driver {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        self.shared.builder()
+        Builder(Arc::clone(&self.shared.store))
     }
 
-    async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: Arc<SnapshotFile>) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: View) -> Result<(), io::Error> {
         let shared = Arc::clone(&self.shared);
-        blocking(move || shared.install(&snapshot)).await
+        blocking(move || shared.install(snapshot)).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let shared = Arc::clone(&self.shared);
-        let file = blocking(move || shared.current()).await?;
-        Ok(file.map(|file| Snapshot { meta: file.meta.clone(), snapshot: file }))
+        if self.shared.store.last_checkpoint().is_none() {
+            return Ok(None);
+        }
+        self.get_snapshot_builder().await.build_snapshot().await.map(Some)
     }
 }
 
-/// Writes a snapshot from a view while the group continues.
-pub(super) struct Builder {
-    store: Arc<GroupStore>,
-    snapshots: Arc<SnapshotStore>,
-}
-
-impl Builder {
-    fn build(&self) -> Result<Arc<SnapshotFile>, StoreError> {
-        let view = self.store.view()?;
-        // The covered part of the log may be purged, so the state itself must be durable up to there, too.
-        self.store.persist()?;
-        let applied = view.applied()?;
-        let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership };
-        let file = self.snapshots.write(meta, view.rows())?;
-        self.snapshots.publish(&file)
-    }
-}
+/// Gives openraft the last checkpoint as its snapshot. It writes nothing.
+pub(super) struct Builder(Arc<GroupStore>);
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    type SnapshotData = Arc<SnapshotFile>;
+    type SnapshotData = View;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let builder = Self { store: Arc::clone(&self.store), snapshots: Arc::clone(&self.snapshots) };
-        let file = blocking(move || builder.build()).await?;
-        Ok(Snapshot { meta: file.meta.clone(), snapshot: file })
+        let store = Arc::clone(&self.0);
+        let view = blocking(move || store.view()).await?;
+        Ok(Snapshot { meta: meta_of(&view), snapshot: view })
     }
 }

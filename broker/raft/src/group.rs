@@ -21,7 +21,6 @@ use super::log_store::LogStore;
 use super::network::client::Factory;
 use super::network::rate::Rate;
 use super::raft::{Answer, Command, Raft, Written};
-use super::snapshot::SnapshotStore;
 use super::state_store::GroupStore;
 use super::types::{Fatal, Leadership, ProposeError, ReadError, Response, StartError, StateMachine};
 use covey_contract::config::Raft as Timing;
@@ -39,8 +38,6 @@ pub(super) struct Group {
     pub(super) raft: Raft,
     /// Applied rows.
     pub(super) store: Arc<GroupStore>,
-    /// Snapshot files.
-    pub(super) snapshots: Arc<SnapshotStore>,
     /// How far the group has applied.
     pub(super) progress: Arc<Progress>,
     /// Leader of the group, as known by this node.
@@ -90,6 +87,15 @@ pub(super) struct NodeContext {
     pub(super) stopping: AtomicBool,
 }
 
+impl NodeContext {
+    /// Ends the process after a failure of a group's state store, unless the node is stopping anyway.
+    pub(super) fn fail(&self, group: GroupId, what: &str, error: &dyn std::error::Error) {
+        if !self.stop.is_cancelled() {
+            (self.fatal)(group, &format!("{what}: {}", chain(error)));
+        }
+    }
+}
+
 /// Returns openraft's configuration for the given timing. Snapshots and purging are left to the upkeep task, not to
 /// openraft.
 pub(super) fn config(timing: &Timing) -> Result<Arc<openraft::Config>, StartError> {
@@ -124,22 +130,15 @@ impl Group {
         id: GroupId,
         machine: Box<dyn StateMachine>,
         store: GroupStore,
-        snapshots: SnapshotStore,
         log: LogStore,
     ) -> Result<Self, StartError> {
         let failed = |reason: String| StartError::Group { group: id, reason };
-        let (store, snapshots) = (Arc::new(store), Arc::new(snapshots));
+        let store = Arc::new(store);
         let (fatal, serves_reads) = (Arc::clone(&parts.context.fatal), machine.serves_reads());
-        let opened = Driver::open(id, machine, Arc::clone(&store), Arc::clone(&snapshots), log.clone(), fatal);
+        let opened = Driver::open(id, machine, Arc::clone(&store), &log, fatal);
         let (driver, progress) = opened.map_err(|error| failed(chain(&error)))?;
-        let factory = Factory {
-            node: parts.context.node,
-            group: id,
-            channels: Arc::clone(&parts.context.channels),
-            snapshots: Arc::clone(&snapshots),
-            rate: Arc::clone(&parts.rate),
-            serves_reads,
-        };
+        let factory =
+            Factory { context: Arc::clone(&parts.context), group: id, rate: Arc::clone(&parts.rate), serves_reads };
         // Before this returns, openraft applies the log again: from the position of the state store up to the last
         // entry that was known to be committed.
         let raft = Raft::new(parts.context.node, Arc::clone(&parts.config), factory, log, driver);
@@ -163,7 +162,7 @@ impl Group {
         };
         parts.tracker.spawn(supervisor.clone().ending("leadership", never, watcher.run()));
         let heard = Arc::new(Heard::new(election_max));
-        Ok(Self { id, raft, store, snapshots, progress, leadership, resigned, heard, serves_reads, proposals })
+        Ok(Self { id, raft, store, progress, leadership, resigned, heard, serves_reads, proposals })
     }
 
     /// Queues a command at once; the future resolves to its result.
@@ -187,13 +186,13 @@ impl Group {
         }
     }
 
-    /// Writes the collected rows to the state store, if there are any.
-    pub(super) async fn flush(&self) -> Result<(), std::io::Error> {
+    /// Writes a checkpoint, if entries were applied since the last one.
+    pub(super) async fn checkpoint(&self) -> Result<(), std::io::Error> {
         if !self.store.is_behind() {
             return Ok(());
         }
         let store = Arc::clone(&self.store);
-        super::driver::blocking(move || store.flush()).await
+        super::driver::blocking(move || store.checkpoint()).await
     }
 
     /// Returns the read index after a new round of confirmations.

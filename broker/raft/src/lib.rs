@@ -6,7 +6,7 @@
 //! ```text
 //!  propose ─► queue ─► openraft ─► segment log, fsync ─► commit ─► StateMachine::apply ─► effects, answer
 //!                         │  ▲                                          │
-//!                         ▼  │ gRPC: Raft, Append, Snapshot             └─► state store, later ─► snapshot ─► purge of the log
+//!                         ▼  │ gRPC: Raft, Append, Snapshot             └─► checkpoint, later ─► purge of the log
 //!                        peers
 //! ```
 //!
@@ -30,14 +30,14 @@ mod serve;
 mod snapshot;
 mod state_store;
 mod status;
-mod stored_row;
 mod types;
+mod upgrade;
 mod upkeep;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -56,7 +56,6 @@ use tokio_util::task::TaskTracker;
 use group::{Group, GroupParts, NodeContext};
 use log_store::LogStore;
 use network::rate::Rate;
-use snapshot::SnapshotStore;
 use state_store::StateStore;
 
 pub use network::MAX_MESSAGE;
@@ -75,13 +74,13 @@ const CLOSE_WAIT: Duration = Duration::from_secs(10);
 pub struct Options {
     /// Id of this node.
     pub node: NodeId,
-    /// Directory of `state` and `snapshots`; the log has its own.
+    /// Data directory, in which the state store has the directory `rows`.
     pub dir: PathBuf,
     /// The node's log, which is shared by all groups.
     pub log: Log,
     /// Heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// Thresholds of snapshots and of the log.
+    /// Thresholds of checkpoints and of the log.
     pub tuning: Tuning,
     /// Connections to the other nodes.
     pub channels: Arc<dyn Channels>,
@@ -113,7 +112,7 @@ struct Inner {
     shared: Arc<NodeContext>,
     /// Heartbeat interval and election timeouts.
     timing: Timing,
-    /// Thresholds of snapshots and of the log.
+    /// Thresholds of checkpoints and of the log.
     tuning: Tuning,
     /// Running groups; empty after `stop`.
     groups: RwLock<BTreeMap<GroupId, Arc<Group>>>,
@@ -129,39 +128,8 @@ impl fmt::Debug for RaftGroups {
     }
 }
 
-/// Opens the state store. A torn one is moved aside and replaced by an empty one, which is restored from snapshot and
-/// log.
-fn open(dir: &Path, alive: mpsc::Sender<()>) -> Result<StateStore, StoreError> {
-    let snapshots = dir.join("snapshots");
-    let failed = |source| StoreError::File { action: "create", path: snapshots.clone(), source };
-    std::fs::create_dir_all(&snapshots).map_err(failed)?;
-    let state = dir.join("state");
-    match StateStore::open(&state, alive.clone()) {
-        Err(error) if error.is_torn() => {
-            let aside = dir.join("state.torn");
-            tracing::warn!(%error, aside = %aside.display(), "state store torn, as after a power cut; restoring it");
-            move_aside(&state, &aside).map_err(|source| StoreError::File {
-                action: "move aside",
-                path: state.clone(),
-                source,
-            })?;
-            StateStore::open(&state, alive)
-        }
-        opened => opened,
-    }
-}
-
-/// Renames `from` to `to`; an older `to` is removed.
-fn move_aside(from: &Path, to: &Path) -> std::io::Result<()> {
-    match std::fs::remove_dir_all(to) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    std::fs::rename(from, to)
-}
-
 impl RaftGroups {
-    /// Opens state and snapshots, applies the log above them and starts every group.
+    /// Opens the state, applies the log above it and starts every group.
     ///
     /// # Errors
     /// Returns [`StartError`] if the timing is invalid, the state store cannot be opened, or a group cannot be
@@ -182,17 +150,18 @@ impl RaftGroups {
             };
             let (alive, closed) = mpsc::channel(1);
             let failed = |source| StartError::Open { path: dir.clone(), source };
-            let store = open(&dir, alive).map_err(failed)?;
+            let store = StateStore::open(&dir, tuning.checkpoint_bytes, alive).map_err(failed)?;
             let mut groups = BTreeMap::new();
             for (id, machine) in machines {
-                let snapshots = SnapshotStore::open(&dir.join("snapshots"), id).map_err(failed)?;
                 let state = store.group(id).map_err(failed)?;
-                let log = LogStore::new(log.clone(), id.get());
-                let group = Arc::new(Group::start(&parts, id, machine, state, snapshots, log).await?);
+                upgrade::import_snapshots(&dir, id, &state).map_err(failed)?;
+                let log = LogStore::new(log.clone(), id);
+                let group = Arc::new(Group::start(&parts, id, machine, state, log).await?);
                 let failover = failover::run(Arc::clone(&group), Arc::clone(&shared));
                 tracker.spawn(supervisor.clone().ending("failover", stop.clone(), failover));
                 groups.insert(id, group);
             }
+            upgrade::remove_leftovers(&dir).map_err(failed)?;
             let upkeep = upkeep::run(groups.values().cloned().collect(), log, tuning.clone(), Arc::clone(&shared));
             tracker.spawn(supervisor.lasting("log upkeep", stop, upkeep));
             let closed = tokio::sync::Mutex::new(closed);
@@ -213,7 +182,7 @@ impl RaftGroups {
                     tracing::warn!(group = %group.id, %error, "failed to stop a group");
                 }
                 // The next start has less of the log to apply.
-                if let Err(error) = group.flush().await {
+                if let Err(error) = group.checkpoint().await {
                     tracing::warn!(group = %group.id, %error, "failed to write the state");
                 }
             }

@@ -11,10 +11,11 @@ use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
 use covey_log::segment::{self, Log, Record};
+use covey_types::GroupId;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 
-use super::raft::{Entry, LogId, Types, Vote, decode, decode_entry, encode, encode_entry};
+use super::raft::{DecodeError, Entry, LogId, Types, Vote, decode, decode_entry, encode, encode_entry};
 
 /// Bytes of entries from which an append request is full; a single larger entry is sent alone.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -29,20 +30,14 @@ pub(super) struct LogStore {
 
 impl LogStore {
     /// Returns the view of `group` in the node's log.
-    pub(super) fn new(log: Log, group: u16) -> Self {
-        let view = log.group(group);
-        Self { log, view, group }
+    pub(super) fn new(log: Log, group: GroupId) -> Self {
+        let view = log.group(group.get());
+        Self { log, view, group: group.get() }
     }
 
     /// Returns the last purged log id; `None` if nothing was purged.
-    pub(super) fn purged(&self) -> io::Result<Option<LogId>> {
-        Ok(self.view.purged().map(|(_, id)| decode(&id)).transpose()?)
-    }
-
-    /// Returns the bytes of the entries above `above` and up to `up_to`.
-    pub(super) fn bytes_between(&self, above: u64, up_to: u64) -> u64 {
-        let entries = self.view.read(above.saturating_add(1)..up_to.saturating_add(1));
-        entries.into_iter().map(|(_, raw)| raw.len() as u64).sum()
+    pub(super) fn purged(&self) -> Result<Option<LogId>, DecodeError> {
+        self.view.purged().map(|(_, id)| decode(&id)).transpose()
     }
 
     fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -117,6 +112,10 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
             self.submit_unwaited(Record::Committed { group: self.group, data: encode(&committed)? });
+            // A node that starts looks up its members in meta before any leader has told it which entries are committed.
+            if self.group == GroupId::META.get() {
+                self.log.write_postponed();
+            }
         }
         Ok(())
     }
@@ -150,8 +149,8 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from_index = last.map_or(0, |id| id.index.saturating_add(1));
-        self.submit_unwaited(Record::Truncate { group: self.group, from_index });
-        Ok(())
+        // A checkpoint of the entries that replace these must not be durable first: openraft would not start on that disk.
+        self.log.write(vec![Record::Truncate { group: self.group, from_index }]).await.map_err(io::Error::other)
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {

@@ -34,7 +34,7 @@ pub fn take_over<'a>(
     Box::pin(async move {
         let mut records = Vec::new();
         for group in groups {
-            let mut store = LogStore::new(log.clone(), group.get());
+            let mut store = LogStore::new(log.clone(), *group);
             let Some(last) = store.get_log_state().await?.last_log_id else {
                 return Err(io::Error::other(format!("this disk has no replica of group {group}")));
             };

@@ -8,6 +8,9 @@ use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
 
+/// Bytes of memory that a change takes besides its key and value.
+const CHANGE_BYTES: usize = 96;
+
 /// Change of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Change {
@@ -45,7 +48,7 @@ impl Change {
 pub struct Rows {
     /// By key.
     changes: HashMap<Vec<u8>, Change>,
-    /// Bytes of all keys and values in `changes`.
+    /// Bytes of memory that `changes` takes.
     bytes: usize,
 }
 
@@ -76,7 +79,7 @@ impl Rows {
         self.changes.is_empty()
     }
 
-    /// Returns the bytes of all keys and values.
+    /// Returns the bytes of memory that the changes take.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -94,13 +97,13 @@ impl Rows {
         }
     }
 
-    /// All changes, in no particular order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &Change)> {
-        self.changes.iter()
+    /// All changed keys with their values, in no particular order. A deleted row has no value.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
+        self.changes.iter().map(|(key, change)| (key.as_slice(), change.value()))
     }
 
     fn change(&mut self, key: Vec<u8>, change: Change) {
-        let size = |key: &[u8], change: &Change| key.len() + change.value().map_or(0, Bytes::len);
+        let size = |key: &[u8], change: &Change| CHANGE_BYTES + key.len() + change.value().map_or(0, Bytes::len);
         match self.changes.entry(key) {
             Entry::Vacant(vacant) => {
                 self.bytes += size(vacant.key(), &change);
@@ -141,7 +144,7 @@ mod tests {
         rows.add("b", "2");
         rows.delete("b");
         assert_eq!(rows.get(b"b"), Some(&Change::Delete));
-        assert_eq!(rows.bytes(), 1);
+        assert_eq!(rows.bytes(), CHANGE_BYTES + 1);
     }
 
     #[test]
@@ -154,6 +157,6 @@ mod tests {
         rows.append(&mut later);
         assert!(later.is_empty() && later.bytes() == 0);
         assert_eq!(rows.get(b"a"), None);
-        assert_eq!(rows.bytes(), 4);
+        assert_eq!(rows.bytes(), CHANGE_BYTES + 4);
     }
 }

@@ -76,7 +76,7 @@ impl RaftGroups {
         Box::pin(async move {
             let first = chunks.next().await.ok_or_else(|| Status::invalid_argument("the stream has no chunk"))??;
             let group = self.served(first.to, first.group)?;
-            server::snapshot(&group.raft, &group.snapshots, first.header, chunks).await
+            server::snapshot(&group, first.header, chunks).await
         })
     }
 

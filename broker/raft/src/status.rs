@@ -15,6 +15,11 @@ fn index(id: Option<LogId>) -> u64 {
 }
 
 impl Group {
+    /// Returns the index of the last checkpoint that the engine knows of.
+    pub(super) fn reported_checkpoint(&self) -> u64 {
+        index(self.raft.metrics().borrow_watched().snapshot)
+    }
+
     /// Returns the state that the engine last reported.
     pub(super) fn status(&self) -> GroupStatus {
         let metrics = self.raft.metrics();
@@ -33,7 +38,7 @@ impl Group {
             commit: index(metrics.cluster_committed.max(metrics.local_committed)),
             applied: *self.progress.applied.borrow(),
             last,
-            snapshot: self.snapshots.current().and_then(|file| file.index()).unwrap_or(0),
+            snapshot: index(self.store.last_checkpoint()),
             purged: index(metrics.purged),
             voters: named(membership.voter_ids().collect()),
             learners: named(membership.learner_ids().collect()),

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
+use super::raft::DecodeError;
 use super::rows::Rows;
 
 /// A node in the membership of a group. Its address follows from the ordinal.
@@ -67,7 +69,7 @@ pub trait Channels: Send + Sync + 'static {
 /// A deterministic state machine that a group drives. It does no I/O of its own.
 pub trait StateMachine: Send + 'static {
     /// Applies one committed command and returns its answer. The same commands must give the same state, rows and
-    /// answers. The rows are stored later, in one batch with the applied index: after a crash the commands above that index
+    /// answers. The next checkpoint stores the rows with the applied index: after a crash the commands above that index
     /// are applied again.
     ///
     /// # Errors
@@ -85,6 +87,12 @@ pub trait StateMachine: Send + 'static {
         true
     }
 
+    /// Estimates the bytes of all rows, rather too high than too low. The space of deleted rows is freed when the group takes
+    /// twice as much on disk. With `None` it is freed only as later writes replace it.
+    fn row_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Replaces the state by that of the rows, which come in key order: at start, and after a snapshot was installed.
     ///
     /// # Errors
@@ -99,18 +107,24 @@ pub trait StateMachine: Send + 'static {
 /// The state store or a snapshot could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The state store failed.
+    /// The tables of the state store could not be read or written.
     #[error("failed to access the state store")]
-    Store(#[from] fjall::Error),
+    Store(#[source] std::io::Error),
+    /// Rows that were durable are missing or have changed.
+    #[error(
+        "the state store is damaged: {0}. This disk counts as lost: move the node's whole data directory aside, so that \
+         the node joins again with an empty one; what it acknowledged is on the majority of the cluster"
+    )]
+    Lost(String),
     /// Rows are missing in the state store, since an earlier write failed.
     #[error("an earlier write to the state store failed")]
     Incomplete,
     /// A file operation failed.
     #[error("failed to {action} {path}")]
-    File { action: &'static str, path: std::path::PathBuf, source: std::io::Error },
-    /// A snapshot is damaged.
-    #[error("a checksum of {path} does not match")]
-    Damaged { path: std::path::PathBuf },
+    File { action: &'static str, path: PathBuf, source: std::io::Error },
+    /// A snapshot has a frame with a wrong checksum, or lacks one.
+    #[error("the snapshot is damaged or incomplete")]
+    Snapshot,
     /// Stored bytes could not be decoded.
     #[error("failed to decode a row or an entry: {0}")]
     Decode(Box<dyn std::error::Error + Send + Sync>),
@@ -120,10 +134,25 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Returns whether the store's journal ends in a torn batch. Batches are not fsynced, so after a power cut the end
-    /// of a batch may be on disk and its middle not. Snapshot and log still have all of it.
-    pub(super) fn is_torn(&self) -> bool {
-        matches!(self, Self::Store(fjall::Error::JournalRecovery(_) | fjall::Error::Unrecoverable))
+    /// Returns a function that describes a failed operation on a file.
+    pub(super) fn file(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self + use<> {
+        let path = path.to_owned();
+        move |source| Self::File { action, path, source }
+    }
+}
+
+impl From<lsm_tree::Error> for StoreError {
+    fn from(error: lsm_tree::Error) -> Self {
+        match error {
+            lsm_tree::Error::Io(error) => Self::Store(error),
+            other => Self::Lost(other.to_string()),
+        }
+    }
+}
+
+impl From<DecodeError> for StoreError {
+    fn from(error: DecodeError) -> Self {
+        Self::Decode(error.into())
     }
 }
 
@@ -209,7 +238,7 @@ pub enum InitializeError {
 pub enum StartError {
     /// The state store could not be opened.
     #[error("failed to open the state store in {path}")]
-    Open { path: std::path::PathBuf, source: StoreError },
+    Open { path: PathBuf, source: StoreError },
     /// State or log of a group could not be read, or openraft did not start.
     #[error("failed to start group {group}: {reason}")]
     Group { group: GroupId, reason: String },
@@ -243,7 +272,7 @@ pub struct GroupStatus {
     pub applied: u64,
     /// Log index of the last entry of this node's log.
     pub last: u64,
-    /// Log index that the newest snapshot covers.
+    /// Log index of the last checkpoint, which is what a snapshot of this node covers.
     pub snapshot: u64,
     /// Log index up to which the log was purged.
     pub purged: u64,
@@ -268,17 +297,13 @@ impl GroupStatus {
 /// Thresholds and rates. The defaults are for production; tests use smaller ones.
 #[derive(Debug, Clone)]
 pub struct Tuning {
-    /// A snapshot is due after this many applied entries ...
-    pub snapshot_entries: u64,
-    /// ... or after this many bytes of commands, or as many as the last snapshot has if that is more.
-    pub snapshot_bytes: u64,
-    /// Time with few new entries after which a burst is over, and a snapshot replaces its entries.
-    pub calm: Duration,
-    /// Entries below the snapshot that stay in the log, for replicas that are slightly behind.
-    pub keep_entries: u64,
-    /// Bytes of segments that a group may hold back from purging; beyond that it makes a snapshot at once.
+    /// A checkpoint of a group is due after this many bytes of entries. It bounds what a restart applies again.
+    pub checkpoint_bytes: u64,
+    /// Interval at which a group that has applied anything writes a checkpoint.
+    pub checkpoint_every: Duration,
+    /// Bytes of the node's log beyond which entries are purged although a replica lacks them.
     pub max_log_behind: u64,
-    /// Interval at which applied rows are written to the state store and the thresholds are checked.
+    /// Interval at which logs are purged and tables are compacted.
     pub check_every: Duration,
     /// Most bytes per second of all snapshots that this node sends; `None` for no limit.
     pub snapshot_rate: Option<u64>,
@@ -289,10 +314,8 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
-            snapshot_entries: 500_000,
-            snapshot_bytes: 128 << 20,
-            calm: Duration::from_secs(15),
-            keep_entries: 2_000,
+            checkpoint_bytes: 8 << 20,
+            checkpoint_every: Duration::from_secs(15),
             max_log_behind: 256 << 20,
             check_every: Duration::from_secs(1),
             snapshot_rate: Some(64 << 20),

@@ -344,7 +344,7 @@ pub struct Group {
     pub commit_index: IntGauge,
     /// Log index of the last applied entry.
     pub applied_index: IntGauge,
-    /// Log index of the last entry in the newest snapshot; 0 without one.
+    /// Log index of the last checkpoint of the state; 0 without one.
     pub snapshot_index: IntGauge,
     /// Entries of the leader that are not committed; 0 on the other replicas.
     pub uncommitted: IntGauge,
@@ -369,7 +369,7 @@ impl Raft {
             applied_index: gauge("raft_applied_index", "Log index of the last entry that this node has applied.")?,
             snapshot_index: gauge(
                 "raft_snapshot_index",
-                "Log index of the last entry in the newest snapshot; 0 without one.",
+                "Log index of the last checkpoint of the state; 0 without one.",
             )?,
             uncommitted: gauge(
                 "raft_uncommitted_entries",

@@ -26,7 +26,8 @@ pub const MARKER: &str = "covey.json";
 pub const LOCK: &str = "lock";
 /// Directory that a file system keeps in the root of a volume, and that belongs to root.
 const LOST_AND_FOUND: &str = "lost+found";
-const FORMAT_VERSION: u32 = 1;
+/// Format of the data directory. Format 1 has the state of the groups in other files, which a start converts.
+const FORMAT_VERSION: u32 = 2;
 
 /// Error of opening or writing a data directory. Nothing in it was changed, except by a failed write ([`Error::Io`]).
 #[derive(Debug, thiserror::Error)]
@@ -156,11 +157,11 @@ struct StoredVersion {
 
 impl Marker {
     /// Returns the checksum of the fields: CRC-32C as 8 hexadecimal digits.
-    fn checksum(&self) -> String {
+    fn checksum(&self, format_version: u32) -> String {
         let Self { cluster_id, node_id, node_name, incarnation, left } = self;
         let (cluster_id, node_id) = (cluster_id.unwrap_or_default(), node_id.get());
         let left = if *left { " left" } else { "" };
-        let text = format!("{FORMAT_VERSION} {cluster_id} {node_id} {incarnation} {node_name}{left}");
+        let text = format!("{format_version} {cluster_id} {node_id} {incarnation} {node_name}{left}");
         format!("{:08x}", crc32c::crc32c(text.as_bytes()))
     }
 
@@ -188,8 +189,7 @@ impl Marker {
             incarnation: stored.incarnation,
             left: stored.left,
         };
-        let intact = format_version == FORMAT_VERSION && stored.checksum == marker.checksum();
-        if intact { Ok(Some(marker)) } else { Err(damaged()) }
+        if stored.checksum == marker.checksum(format_version) { Ok(Some(marker)) } else { Err(damaged()) }
     }
 
     /// Replaces the marker. After a crash either the old or the new one is there; after a return the new one is
@@ -202,7 +202,7 @@ impl Marker {
             node_name: self.node_name.clone(),
             incarnation: self.incarnation,
             left: self.left,
-            checksum: self.checksum(),
+            checksum: self.checksum(FORMAT_VERSION),
         };
         let path = dir.join(MARKER);
         let write = || {

@@ -156,7 +156,10 @@ fn the_marker_keeps_its_bytes() {
     let marker = Marker { cluster_id: Some(OURS), node_id, node_name: "herd-1".into(), incarnation: 300, left: false };
     marker.write(dir).unwrap();
     assert_eq!(fs::read_to_string(dir.join(MARKER)).unwrap(), include_str!("recorded.json"));
-    assert_eq!(Marker::read(dir).unwrap(), Some(marker));
+    for recorded in [include_str!("recorded.json"), include_str!("recorded-1.json")] {
+        fs::write(dir.join(MARKER), recorded).unwrap();
+        assert_eq!(Marker::read(dir).unwrap().as_ref(), Some(&marker));
+    }
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub struct Pin {
     pub group: u16,
     /// Bytes of log after the end of the oldest segment that the group holds.
     pub behind_bytes: u64,
-    /// Highest index of the group in that segment; purging up to it frees the segment.
+    /// Highest index of the group in the segments that are too far behind; purging up to it frees them.
     pub up_to_index: u64,
 }
 
@@ -143,11 +143,27 @@ impl Ledger {
                 break;
             }
             for (group, (_, high)) in &segment.live {
-                pins.entry(*group).or_insert(Pin { group: *group, behind_bytes, up_to_index: *high });
+                pins.entry(*group).or_insert(Pin { group: *group, behind_bytes, up_to_index: 0 }).up_to_index = *high;
             }
         }
         let mut pins: Vec<_> = pins.into_values().collect();
         pins.sort_by_key(|pin| std::cmp::Reverse(pin.behind_bytes));
         pins
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With one segment at a time, a log that grows faster than it is looked at would never be bounded.
+    #[test]
+    fn a_pin_covers_all_segments_that_are_too_far_behind() {
+        let mut ledger = Ledger::default();
+        for seq in 1..=5 {
+            ledger.begin(seq, 100);
+            ledger.note(&Record::Entries { group: 7, first_index: seq, entries: vec!["entry".into()] });
+        }
+        assert_eq!(ledger.pinned(150), [Pin { group: 7, behind_bytes: 400, up_to_index: 3 }]);
     }
 }

@@ -22,7 +22,7 @@
 //!   keep a segment. Segments are removed oldest first: a gap in their sequence is damage.
 //!
 //! All entries that are not purged stay in memory: Raft reads them before their fsync, and followers are served from
-//! the tail. The runtime bounds the tail by snapshots ([`Log::pinned`]). A restart reads all segments once.
+//! the tail. The runtime bounds the tail by purging ([`Log::pinned`]). A restart reads all segments once.
 
 mod disk;
 mod format;
@@ -174,10 +174,10 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the defaults: segments of 64 MiB, frames of 8 MiB, any content.
+    /// Returns the defaults: segments of 16 MiB, frames of 8 MiB, any content.
     pub fn new(on_fatal: Arc<dyn Fn(&Error) + Send + Sync>) -> Self {
         Self {
-            segment_bytes: 64 << 20,
+            segment_bytes: 16 << 20,
             batch_bytes: 8 << 20,
             expect: Expect::Anything,
             on_sync: Arc::new(|_| ()),
@@ -346,6 +346,15 @@ impl Log {
         done(answer);
     }
 
+    /// Has the writer write the postponed committed marks now, instead of with the next submission.
+    pub fn write_postponed(&self) {
+        let mut state = self.handle.shared.state.lock();
+        if !state.lazy.is_empty() && state.failed.is_none() && !state.closing {
+            state.enqueue(Vec::new(), Box::new(drop));
+            self.handle.shared.work.notify_one();
+        }
+    }
+
     /// Submits records and waits for the fsync.
     ///
     /// # Errors
@@ -376,8 +385,8 @@ impl Log {
     }
 
     /// Returns the groups that hold a segment whose end is more than `max_behind` bytes before the end of the log,
-    /// furthest first. The caller makes snapshots and purges these groups, so that an idle group does not hold the
-    /// log.
+    /// furthest first. The caller purges these groups, so that an idle group or an absent replica does not hold
+    /// the log.
     pub fn pinned(&self, max_behind: u64) -> Vec<Pin> {
         self.handle.shared.ledger.lock().pinned(max_behind)
     }

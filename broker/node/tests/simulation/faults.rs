@@ -188,9 +188,6 @@ fn cut_power(world: &mut World, node: usize, until: Duration) {
     let machine = &mut world.machines[node];
     machine.crash(outcomes[rand::random_range(0..outcomes.len())]);
     machine.pause(until);
-    if rand::random_ratio(1, 3) {
-        machine.lose_state();
-    }
     world.network.break_streams(node, 1.0);
     for link in links_of(world, node) {
         world.network.cut(link, until);

@@ -1,6 +1,6 @@
 //! A machine: a disk, and a broker process that is started again whenever it has ended.
 //!
-//! The log is on the simulated disk. Marker, state store and snapshots are real files.
+//! The log is on the simulated disk. Marker and state store are real files.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -138,12 +138,6 @@ impl Machine {
         }
     }
 
-    /// Removes the state store of a crashed process, as a node does that finds it torn.
-    pub(crate) fn lose_state(&self) {
-        count("lost state stores");
-        remove(&self.dir.join("state"));
-    }
-
     /// Ends the process and empties the disk.
     pub(crate) fn lose_disk(&mut self) {
         count("lost disks");
@@ -211,7 +205,7 @@ impl Machine {
             observer: Arc::new(Unobserved),
             judge: Arc::new(|_, _| true),
             // A replica that was away for some seconds needs a snapshot.
-            tuning: Tuning { snapshot_entries: 100, keep_entries: 20, max_log_behind: 128 << 10, ..Tuning::default() },
+            tuning: Tuning { checkpoint_bytes: 16 << 10, max_log_behind: 16 << 10, ..Tuning::default() },
             fatal: Arc::new(move |group, reason| panic!("node {from}, group {group}: {reason}")),
             supervisor: Supervisor::new(move |reason| panic!("node {from}: {reason}")),
             shutdown: CancellationToken::new(),

@@ -1,13 +1,16 @@
 //! Sends the Raft requests of one group to one peer. openraft creates an instance per peer and purpose.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use covey_contract::proto;
 use covey_contract::proto::peer_client::PeerClient;
 use covey_types::{GroupId, NodeId};
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -15,18 +18,19 @@ use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNe
 use openraft::raft::{
     AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::super::driver::{Snapshot, blocking};
+use super::super::group::NodeContext;
 use super::super::raft::{Append, Types, Vote, decode, encode, encode_append};
-use super::super::snapshot::{SnapshotFile, SnapshotStore};
-use super::super::types::{Channels, Member, Purpose, StoreError};
+use super::super::snapshot::Frames;
+use super::super::state_store::View;
+use super::super::types::{Member, Purpose};
 use super::pipeline::{Appended, Closing, Outgoing, Window, incoming};
 use super::rate::Rate;
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE, peer_client};
@@ -38,20 +42,14 @@ const APPEND_LIMIT: Duration = Duration::from_secs(5);
 /// A snapshot transfer is aborted if the receiver takes no frame for this long, or does not answer for this long after
 /// the last one.
 const SNAPSHOT_LIMIT: Duration = Duration::from_mins(5);
-/// Frames of a snapshot that are read in advance.
-const SNAPSHOT_AHEAD: usize = 4;
 
 /// Creates the clients of one group.
 #[derive(Clone)]
 pub(in super::super) struct Factory {
-    /// This node.
-    pub(in super::super) node: NodeId,
+    /// This node, and its connections to the others.
+    pub(in super::super) context: Arc<NodeContext>,
     /// Id of the group.
     pub(in super::super) group: GroupId,
-    /// Connections to the other nodes.
-    pub(in super::super) channels: Arc<dyn Channels>,
-    /// Snapshot files of the group.
-    pub(in super::super) snapshots: Arc<SnapshotStore>,
     /// Limits the bytes per second of sent snapshots.
     pub(in super::super) rate: Arc<Rate>,
     /// Whether followers are told of each commit at once.
@@ -61,6 +59,19 @@ pub(in super::super) struct Factory {
 impl Factory {
     fn client(&self, target: NodeId, member: Member, beats: bool) -> Client {
         Client { factory: self.clone(), target, member, beats }
+    }
+
+    /// Reads the frames of a snapshot at the permitted rate. A node that cannot read its state ends, so that another one leads.
+    fn frames(&self, view: View) -> BoxStream<'static, Bytes> {
+        let next = async |(mut frames, factory): (Frames, Self)| {
+            let read = blocking(move || Ok((frames.next().transpose()?, frames))).await;
+            let fail = |error| factory.context.fail(factory.group, "failed to read the state for a snapshot", &error);
+            let (frame, frames) = read.map_err(fail).ok()?;
+            let frame = frame?;
+            factory.rate.take(frame.len()).await;
+            Some((frame, (frames, factory)))
+        };
+        futures::stream::unfold((Frames::new(self.group, view), self.clone()), next).boxed()
     }
 }
 
@@ -112,12 +123,12 @@ pub(super) fn failed(status: &Status) -> RpcError {
 
 impl Client {
     async fn peer(&self, purpose: Purpose) -> Result<PeerClient<Channel>, RpcError> {
-        let channel = self.factory.channels.channel(self.target, self.member.ordinal, purpose).await;
+        let channel = self.factory.context.channels.channel(self.target, self.member.ordinal, purpose).await;
         channel.map(peer_client).map_err(|error| unreachable(&error))
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<Types> {
-        Timeout { action, id: self.factory.node, target: self.target, timeout }
+        Timeout { action, id: self.factory.context.node, target: self.target, timeout }
     }
 
     async fn call<T: DeserializeOwned>(
@@ -128,7 +139,7 @@ impl Client {
         limit: Duration,
     ) -> Result<T, RpcError> {
         let group = u32::from(self.factory.group.get());
-        let (from, to) = (self.factory.node.get(), self.target.get());
+        let (from, to) = (self.factory.context.node.get(), self.target.get());
         let request = proto::RaftRequest { group, from, kind, payload, to };
         let exchange = async {
             let reply = self.peer(Purpose::Raft).await?.raft(request).await.map_err(|status| failed(&status))?;
@@ -151,31 +162,18 @@ impl Client {
         Ok(incoming(replies, window, overdue))
     }
 
-    async fn send_snapshot(
-        &self,
-        vote: Vote,
-        snapshot: SnapshotOf<Types, Arc<SnapshotFile>>,
-    ) -> Result<SnapshotResponse<Types>, RpcError> {
-        let _sending = self.factory.snapshots.sending();
-        let header = encode(&(vote, snapshot.meta)).map_err(|error| network(&error))?;
+    async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, RpcError> {
         let mut peer = self.peer(Purpose::Snapshot).await?;
-        let (sender, receiver) = mpsc::channel(SNAPSHOT_AHEAD);
-        let file = snapshot.snapshot;
-        let reading = tokio::task::spawn_blocking({
-            let file = Arc::clone(&file);
-            let group = u32::from(self.factory.group.get());
-            let (from, to) = (self.factory.node.get(), self.target.get());
-            let first = proto::SnapshotChunk { group, from, header, data: Bytes::new(), to };
-            move || read_frames(&file, first, &sender)
-        });
+        let group = u32::from(self.factory.group.get());
+        let (from, to) = (self.factory.context.node.get(), self.target.get());
+        let first = proto::SnapshotChunk { group, from, header: body(&(vote, snapshot.meta))?, data: Bytes::new(), to };
         let progress = Arc::new(Mutex::new(Instant::now()));
-        let state = (receiver, Arc::clone(&self.factory.rate), Arc::clone(&progress));
-        let chunks = futures::stream::unfold(state, |(mut receiver, rate, progress)| async move {
-            let chunk: proto::SnapshotChunk = receiver.recv().await?;
-            rate.take(chunk.data.len()).await;
-            *progress.lock() = Instant::now();
-            Some((chunk, (receiver, rate, progress)))
+        let noted = Arc::clone(&progress);
+        let rest = self.factory.frames(snapshot.snapshot).map(move |data| {
+            *noted.lock() = Instant::now();
+            proto::SnapshotChunk { group, from, header: Bytes::new(), data, to }
         });
+        let chunks = Chunks(futures::stream::iter([first]).chain(rest).boxed());
         let mut call = std::pin::pin!(peer.snapshot(chunks));
         let answer = loop {
             match timeout(SNAPSHOT_LIMIT / 4, &mut call).await {
@@ -186,38 +184,19 @@ impl Client {
                 Err(_) => (),
             }
         };
-        match reading.await {
-            Ok(Ok(())) => (),
-            Ok(Err(error)) => {
-                // The next attempt makes a new file.
-                tracing::error!(group = %self.factory.group, %error, "failed to read the snapshot; discarding it");
-                self.factory.snapshots.discard(&file);
-                return Err(network(&error));
-            }
-            Err(error) => return Err(network(&error)),
-        }
         read_reply(&answer.map_err(|status| failed(&status))?.into_inner())
     }
 }
 
-/// Sends the frames of a file. Ends without an error if the receiver is gone.
-fn read_frames(
-    file: &SnapshotFile,
-    first: proto::SnapshotChunk,
-    sender: &mpsc::Sender<proto::SnapshotChunk>,
-) -> Result<(), StoreError> {
-    let (group, from, to) = (first.group, first.from, first.to);
-    if sender.blocking_send(first).is_err() {
-        return Ok(());
+/// A boxed stream in a type of its own, because the compiler cannot prove a bare one to be `Send` across the call.
+struct Chunks(BoxStream<'static, proto::SnapshotChunk>);
+
+impl futures::Stream for Chunks {
+    type Item = proto::SnapshotChunk;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context)
     }
-    let mut frames = file.frames()?;
-    while let Some(frame) = frames.next_frame()? {
-        let chunk = proto::SnapshotChunk { group, from, header: Bytes::new(), data: frame.raw(), to };
-        if sender.blocking_send(chunk).is_err() {
-            return Ok(());
-        }
-    }
-    Ok(())
 }
 
 /// Decodes a reply, or returns the error that it contains.
@@ -234,7 +213,7 @@ fn body<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
 }
 
 impl RaftNetworkV2<Types> for Client {
-    type SnapshotData = Arc<SnapshotFile>;
+    type SnapshotData = View;
 
     async fn append_entries(
         &mut self,
@@ -259,7 +238,7 @@ impl RaftNetworkV2<Types> for Client {
         let window = Window::new(input);
         let empty = proto::RaftRequest {
             group: u32::from(self.factory.group.get()),
-            from: self.factory.node.get(),
+            from: self.factory.context.node.get(),
             kind: KIND_APPEND,
             payload: Bytes::new(),
             to: self.target.get(),
@@ -294,7 +273,7 @@ impl RaftNetworkV2<Types> for Client {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: SnapshotOf<Types, Arc<SnapshotFile>>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + openraft::OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {

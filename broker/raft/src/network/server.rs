@@ -1,6 +1,5 @@
 //! Answers the Raft requests of other nodes. The node's gRPC service calls it after the peer was authenticated.
 
-use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,19 +11,14 @@ use openraft::errors::Fatal;
 use openraft::raft::{
     AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
 };
-use openraft::type_config::alias::SnapshotOf;
 use serde::Serialize;
-use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::super::driver::blocking;
+use super::super::driver::{Snapshot, blocking};
 use super::super::group::Group;
-use super::super::raft::{Append, DecodeError, Raft, SnapshotMeta, Types, Vote, decode, decode_append, encode};
-use super::super::snapshot::{Frame, SnapshotFile, SnapshotStore, Writer};
+use super::super::raft::{Append, DecodeError, SnapshotMeta, Types, Vote, decode, decode_append, encode};
+use super::super::snapshot::{Receiver, meta_of};
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
-
-/// Frames of a snapshot that wait to be written.
-const SNAPSHOT_QUEUE: usize = 4;
 
 fn malformed(error: &DecodeError) -> Status {
     Status::invalid_argument(error.to_string())
@@ -106,8 +100,7 @@ fn decode_next(request: Result<proto::RaftRequest, Status>, group: u32, to: u64)
 
 /// Receives a snapshot and installs it.
 pub(in super::super) async fn snapshot<S>(
-    raft: &Raft,
-    snapshots: &Arc<SnapshotStore>,
+    group: &Group,
     header: Bytes,
     mut chunks: S,
 ) -> Result<proto::RaftReply, Status>
@@ -115,36 +108,16 @@ where
     S: Stream<Item = Result<proto::SnapshotChunk, Status>> + Send + Unpin + 'static,
 {
     let (vote, meta): (Vote, SnapshotMeta) = decode(&header).map_err(|error| malformed(&error))?;
-    let (sender, receiver) = mpsc::channel::<Bytes>(SNAPSHOT_QUEUE);
-    let writer = snapshots.writer().map_err(|error| Status::internal(error.to_string()))?;
-    // A task of its own, which removes an incomplete file also if this call is dropped.
-    let writing = tokio::spawn(write_frames(writer, receiver));
+    let failed = |error: std::io::Error| Status::data_loss(error.to_string());
+    let (id, store) = (group.id, Arc::clone(&group.store));
+    let mut receiver = blocking(move || Receiver::new(id, &store)).await.map_err(failed)?;
     while let Some(chunk) = chunks.next().await {
-        // A broken stream leaves a file without its end, which `finish` refuses.
-        let Ok(chunk) = chunk else { break };
-        if sender.send(chunk.data).await.is_err() {
-            break;
-        }
+        let frame = chunk?.data;
+        receiver = blocking(move || receiver.take(frame).map(|()| receiver)).await.map_err(failed)?;
     }
-    drop(sender);
-    let written = writing.await.map_err(|error| Status::internal(error.to_string()))?;
-    let file = written.map_err(|error| Status::data_loss(error.to_string()))?;
-    if file.meta != meta {
+    let snapshot = blocking(move || receiver.finish()).await.map_err(failed)?;
+    if meta_of(&snapshot) != meta {
         return Err(Status::invalid_argument("the head of the snapshot differs from the request"));
     }
-    let snapshot: SnapshotOf<Types, Arc<SnapshotFile>> = SnapshotOf::<Types, _> { meta, snapshot: file };
-    reply(&raft.install_full_snapshot(vote, snapshot).await.map_err(|error| stopped(&error))?)
-}
-
-/// Writes frames until the channel is closed. Holds no thread while it waits for the peer.
-async fn write_frames(mut writer: Writer, mut frames: mpsc::Receiver<Bytes>) -> io::Result<Arc<SnapshotFile>> {
-    while let Some(raw) = frames.recv().await {
-        let write = move || {
-            let frame = Frame::parse(raw).ok_or_else(|| writer.damaged())?;
-            writer.frame(&frame)?;
-            Ok(writer)
-        };
-        writer = blocking(write).await?;
-    }
-    blocking(move || writer.finish()).await
+    reply(&group.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(|error| stopped(&error))?)
 }

@@ -85,12 +85,12 @@ async fn what_was_acknowledged_survives_restarts_of_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn it_survives_while_snapshots_and_purges_run() {
-    let tuning = Tuning { snapshot_entries: 50, keep_entries: 10, ..quiet() };
+    let tuning = Tuning { checkpoint_bytes: 16 << 10, max_log_behind: 0, ..quiet() };
     let mut cluster = TestCluster::new(tuning);
     cluster.segment_bytes = 64 << 10;
     cluster.form().await;
     let cluster = under_load(cluster, 4).await;
-    // A node that was stopped between a snapshot and its purge waits for the next snapshot.
+    // Enough for a checkpoint, however little the clients have written.
     for sequence in 1..=60 {
         cluster.write(GROUP, command(17, sequence, 200)).await;
     }

@@ -141,7 +141,7 @@ fn timing() -> Timing {
 
 /// Thresholds that are never reached.
 pub(crate) fn quiet() -> Tuning {
-    Tuning { check_every: Duration::from_millis(50), calm: Duration::MAX, ..Tuning::default() }
+    Tuning { check_every: Duration::from_millis(50), checkpoint_every: Duration::MAX, ..Tuning::default() }
 }
 
 impl TestCluster {
@@ -183,6 +183,10 @@ impl TestCluster {
     }
 
     pub(crate) async fn start(&mut self, id: u64, ordinal: u32) {
+        self.try_start(id, ordinal).await.unwrap();
+    }
+
+    pub(crate) async fn try_start(&mut self, id: u64, ordinal: u32) -> Result<(), covey_raft::StartError> {
         let dir = self.dir(id);
         std::fs::create_dir_all(&dir).unwrap();
         let fatal = Arc::clone(&self.fatal);
@@ -210,7 +214,7 @@ impl TestCluster {
             supervisor: Supervisor::new(move |reason| failed.lock().push(format!("{id}: {reason}"))),
             shutdown: CancellationToken::new(),
         });
-        let cluster = cluster.await.unwrap();
+        let cluster = cluster.await?;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.net.addresses.write().insert(ordinal, listener.local_addr().unwrap());
         let service = Service { cluster: cluster.clone(), net: Arc::clone(&self.net), node: id };
@@ -226,6 +230,7 @@ impl TestCluster {
             }
         });
         self.nodes.insert(id, TestNode { cluster, ordinal, log, contents, server, stop_server });
+        Ok(())
     }
 
     /// Stops a node; its files stay.

@@ -1,4 +1,4 @@
-//! Snapshots, purged logs, new nodes, growth, and restarts of all nodes.
+//! Checkpoints, snapshots, purged logs, new nodes, growth, and restarts of all nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,8 +8,9 @@ use std::time::Duration;
 use crate::harness::{GROUP, OTHER, TestCluster, command, eventually, members, quiet};
 use covey_raft::Tuning;
 
+/// A checkpoint after about 100 commands.
 fn tiny() -> Tuning {
-    Tuning { snapshot_entries: 100, keep_entries: 5, ..quiet() }
+    Tuning { checkpoint_bytes: 40_000, ..quiet() }
 }
 
 /// Proposes commands in a pipeline, 100 at a time.
@@ -121,37 +122,29 @@ async fn all_nodes_restart_with_purged_logs_and_nothing_is_lost_or_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_torn_state_is_made_anew_from_snapshot_and_log() {
+async fn a_node_does_not_start_on_a_state_that_is_damaged_or_lacks_purged_entries() {
     let mut cluster = TestCluster::formed(tiny()).await;
-    fill(&cluster, 1, 1, 730).await;
-    purged(&cluster, 600).await;
-    let before = cluster.converged(GROUP).await;
+    fill(&cluster, 1, 1, 300).await;
+    purged(&cluster, 100).await;
     cluster.stop_all().await;
-    // Bytes in the middle of a batch that did not reach the disk, in the state store of every node.
-    for id in [1, 2, 3] {
-        let state = cluster.dir(id).join("state");
-        let journal = std::fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().path());
-        let journal = journal.filter(|path| path.extension().is_some_and(|kind| kind == "jnl")).max().unwrap();
-        let mut bytes = std::fs::read(&journal).unwrap();
-        let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-        let in_a_payload = bytes[..end / 2].windows(16).rposition(|run| run == [b'x'; 16]).unwrap();
-        bytes[in_a_payload] ^= 1;
-        std::fs::write(&journal, bytes).unwrap();
+    std::fs::remove_dir_all(cluster.dir(1).join("rows")).unwrap();
+    for table in std::fs::read_dir(cluster.dir(2).join("rows/g0-0/tables")).unwrap() {
+        let path = table.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[50] ^= 1;
+        std::fs::write(path, bytes).unwrap();
     }
-    for (id, ordinal) in [(1, 0), (2, 1), (3, 2)] {
-        cluster.start(id, ordinal).await;
-        assert!(cluster.dir(id).join("state.torn").exists(), "the damage was not detected");
+    for id in [1, 2] {
+        let error = cluster.try_start(id, 0).await.unwrap_err();
+        let text = format!("{error}: {:?}", std::error::Error::source(&error).map(ToString::to_string));
+        assert!(text.contains("This disk counts as lost"), "{text}");
     }
-    assert_eq!(cluster.converged(GROUP).await, before);
-    fill(&cluster, 1, 731, 740).await;
-    assert_eq!(cluster.converged(GROUP).await.len(), 740);
-    cluster.assert_no_fatal();
 }
 
 /// A copy of the files of a running node is what `kill -9` leaves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn what_a_crashed_node_had_not_written_to_its_state_is_applied_again() {
-    let mut cluster = TestCluster::formed(Tuning { check_every: Duration::from_mins(10), ..quiet() }).await;
+    let mut cluster = TestCluster::formed(quiet()).await;
     for n in 1..=200 {
         cluster.write(OTHER, command(1, n, 100)).await;
     }
@@ -178,67 +171,6 @@ async fn what_a_crashed_node_had_not_written_to_its_state_is_applied_again() {
     cluster.assert_no_fatal();
 }
 
-async fn after_harm_to_snapshots(harm: impl Fn(&Path)) {
-    let mut cluster = TestCluster::formed(tiny()).await;
-    fill(&cluster, 1, 1, 500).await;
-    purged(&cluster, 300).await;
-    for node in cluster.nodes.values() {
-        // So few entries above the snapshot that no node makes a new one after the restart.
-        let covered = || {
-            let status = node.cluster.status(GROUP);
-            status.applied >= 500 && status.applied - status.snapshot < 80
-        };
-        for n in 501..=600 {
-            if covered() {
-                break;
-            }
-            fill(&cluster, 1, n, n).await;
-        }
-        eventually("no snapshot is close", covered).await;
-    }
-    let expected = cluster.converged(GROUP).await;
-    cluster.stop_all().await;
-    for id in 1..=3 {
-        for file in std::fs::read_dir(cluster.dir(id).join("snapshots")).unwrap() {
-            harm(&file.unwrap().path());
-        }
-    }
-    for (id, ordinal) in [(1, 0), (2, 1), (3, 2)] {
-        cluster.start(id, ordinal).await;
-    }
-    // A new node needs a snapshot from the leader.
-    cluster.start(4, 3).await;
-    let voters = members(&[(1, 0), (2, 1), (3, 2)]);
-    cluster.set_voters(GROUP, &voters, &members(&[(4, 3)])).await;
-    assert_eq!(cluster.converged(GROUP).await, expected);
-    cluster.assert_no_fatal();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_missing_snapshot_is_made_anew() {
-    after_harm_to_snapshots(|path| std::fs::remove_file(path).unwrap()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_damaged_snapshot_is_not_served_but_made_anew() {
-    after_harm_to_snapshots(|path| {
-        let mut bytes = std::fs::read(path).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        std::fs::write(path, bytes).unwrap();
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_snapshot_that_was_cut_short_is_not_served_but_made_anew() {
-    after_harm_to_snapshots(|path| {
-        let bytes = std::fs::read(path).unwrap();
-        std::fs::write(path, &bytes[..bytes.len() - 7]).unwrap();
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_idle_group_does_not_pin_the_log() {
     let mut cluster = TestCluster::new(Tuning { max_log_behind: 256 << 10, ..tiny() });
@@ -251,19 +183,36 @@ async fn an_idle_group_does_not_pin_the_log() {
     eventually("the idle group did not purge", || node.cluster.status(OTHER).purged > 0).await;
     eventually("the log did not shrink", || node.log.metrics().bytes < 512 << 10).await;
     assert_eq!(node.contents(OTHER).entries.len(), 1);
-    tokio::time::sleep(Duration::from_millis(200)).await;
     cluster.assert_no_fatal();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_entries_of_a_burst_are_purged_when_it_is_over() {
-    let mut cluster = TestCluster::formed(Tuning { calm: Duration::from_millis(500), ..quiet() }).await;
-    cluster.write(OTHER, command(1, 1, 300)).await;
-    cluster.stop(3).await;
+async fn a_leader_keeps_entries_for_an_absent_replica_and_purges_them_when_it_has_them() {
+    let mut cluster = TestCluster::formed(Tuning { checkpoint_every: Duration::from_millis(100), ..quiet() }).await;
+    let leader = cluster.leader(GROUP).await;
+    let (absent, follower) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    cluster.converged(GROUP).await;
+    cluster.stop(absent).await;
     fill(&cluster, 1, 1, 300).await;
-    purged(&cluster, 50).await;
-    assert_eq!(cluster.cluster(1).status(OTHER).snapshot, 0, "one entry is no burst");
-    cluster.start(3, 2).await;
+    eventually("the follower has not purged", || cluster.cluster(follower).status(GROUP).purged >= 300).await;
+    eventually("the leader has no checkpoint", || cluster.cluster(leader).status(GROUP).snapshot >= 300).await;
+    cluster.start(absent, u32::try_from(absent - 1).unwrap()).await;
     assert_eq!(cluster.converged(GROUP).await.len(), 300);
+    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Relaxed), 0);
+    purged(&cluster, 300).await;
+    cluster.assert_no_fatal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replica_that_is_too_far_behind_does_not_hold_the_log_and_gets_a_snapshot() {
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 64 << 10, ..tiny() });
+    cluster.segment_bytes = 32 << 10;
+    cluster.form().await;
+    cluster.stop(3).await;
+    fill(&cluster, 1, 1, 2000).await;
+    purged(&cluster, 1000).await;
+    cluster.start(3, 2).await;
+    assert_eq!(cluster.converged(GROUP).await.len(), 2000);
+    assert!(cluster.net.snapshots_sent.load(Ordering::Relaxed) > 0);
     cluster.assert_no_fatal();
 }

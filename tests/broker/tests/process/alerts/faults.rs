@@ -11,8 +11,9 @@ use covey_operator::scrape;
 use covey_tests::client::{Client, Options};
 use covey_tests::local::Local;
 use covey_tests::{Result, wait};
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::watch::Watch;
@@ -332,6 +333,9 @@ async fn all_ready(local: &Local) -> Option<()> {
 
 /// Leaves broker 2 hardly more file descriptors than it uses.
 async fn few_descriptors(local: &Local) -> Result<()> {
+    // These make the unused sixth large enough for the files that checkpoints open.
+    let port = local.http_port(2)?;
+    let _idle = try_join_all((0..100).map(|_| TcpStream::connect((Ipv4Addr::LOCALHOST, port)))).await?;
     loop {
         let open = std::fs::read_dir(format!("/proc/{}/fd", local.pid(2)?))?.count();
         limit_descriptors(local, Some(open as u64 * 6 / 5))?;

@@ -117,8 +117,7 @@ const BY_OPERATOR_TEST: (&str, &str) =
     ("operator/tests/api_server/alerts.rs", "fn every_alert_about_the_operator_fires_and_clears(");
 
 /// Metrics that stay zero here, with the reason.
-const STILL: [(&str, &str); 7] = [
-    ("mqtt_broker_raft_snapshot_index", "too little is written for a snapshot"),
+const STILL: [(&str, &str); 6] = [
     ("mqtt_broker_shards_unreachable", "with three brokers, one that serves clients reaches every shard"),
     ("mqtt_broker_draining", "it is 1 only while a broker stops"),
     ("mqtt_broker_acl_subscriptions_revoked_total", "the rules do not change"),

@@ -54,8 +54,8 @@ impl Usage {
         }
     }
 
-    /// Fails if this is much more than `warm`. The log is purged at 256 MiB, in segments of 64 MiB, and takes up to twice its size
-    /// in memory. The other slack is for the journal and the buffers of the state store, and for clients that are all on one broker.
+    /// Fails if this is much more than `warm`. The log is purged at 256 MiB, in segments of 16 MiB, and takes up to twice its size
+    /// in memory. The other slack is for the caches and the deleted rows of the state store, and for clients that are all on one broker.
     fn is_near(self, warm: Self) -> Result<()> {
         let logged = self.log_mib.saturating_sub(warm.log_mib);
         let is_near = self.log_mib <= 384

@@ -108,7 +108,7 @@ async fn run(attack: Attack, attackers: usize, target: &Arc<Target>, time: Durat
     target.opened.load(Ordering::Relaxed) - before
 }
 
-/// Returns the bytes of the log of broker 0, which it also has in memory until snapshots cover it.
+/// Returns the bytes of the log of broker 0, which it also has in memory until checkpoints cover it.
 async fn log_bytes(local: &Local) -> Result<u64> {
     let metrics = local.metrics(0).await?;
     let value = metrics.lines().find_map(|line| line.strip_prefix("mqtt_broker_storage_log_bytes "));

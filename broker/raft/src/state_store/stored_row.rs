@@ -1,19 +1,19 @@
-//! How a row of a group is stored in its keyspace.
+//! How a row of a group is stored in its tables.
 //!
 //! ```text
 //! key of up to 65,534 bytes   1, key              ->  value
 //! longer key                  2, SHA-256 of key   ->  length of the key (u32), key, value
 //! ```
 //!
-//! fjall panics at a key above 65,535 bytes. A topic alone may have that many, and a row with it is committed before it is stored.
+//! The tree panics at a key above 65,535 bytes. A topic alone may have that many, and a row with it is committed before it is stored.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use sha2::{Digest as _, Sha256};
 
-use super::types::StoreError;
+use crate::types::StoreError;
 
-/// First byte of the stored key of a row with a short key. The keys of all rows are at or above it.
-pub(super) const SHORT: u8 = 1;
+/// First byte of the stored key of a row with a short key.
+const SHORT: u8 = 1;
 /// The same for a row with a long key.
 const LONG: u8 = 2;
 

@@ -1,0 +1,327 @@
+//! Applied state of all groups: a checkpoint of the log (docs/adr/0028-checkpoints.md).
+//!
+//! Applied rows are collected in memory. A checkpoint writes them and the applied position ([`Applied`]) to the group's [`Tables`],
+//! durably and as one unit. The log may then be purged up to there, and a restart applies the log above it again.
+//!
+//! ```text
+//!  apply ─► collect ─► collected ─► checkpoint ─► writing ─► tables ─► compaction
+//!                       └─── get looks here first ───┘
+//!
+//!  rows/g3      the number of the current generation of group 3; absent for generation 0
+//!  rows/g3-7/   the tables of generation 7
+//! ```
+//!
+//! A received snapshot fills a new generation, and its installation replaces the file with the number. After a crash the group
+//! has either the old state or the new one.
+
+mod compaction;
+mod stored_row;
+mod tables;
+#[cfg(test)]
+mod tests;
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use covey_types::GroupId;
+use lsm_tree::Cache;
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+
+use super::raft::{LogId, StoredMembership};
+use super::rows::Rows;
+use super::types::StoreError;
+use compaction::Compaction;
+
+pub(super) use tables::{Row, Tables, View};
+
+/// Bytes of blocks that the store caches, for all groups.
+const CACHE_BYTES: u64 = 32 << 20;
+/// Bytes of collected rows from which a checkpoint is due.
+const COLLECTED_BYTES: u64 = 4 << 20;
+
+/// Applied position of a group: how far its state has got in the log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Applied {
+    /// Id of the last applied entry; `None` before the first.
+    pub(super) last: Option<LogId>,
+    /// Last applied membership.
+    pub(super) membership: StoredMembership,
+}
+
+/// State store of the node.
+#[derive(Clone)]
+pub(super) struct StateStore {
+    dir: PathBuf,
+    cache: Arc<Cache>,
+    /// Bytes of applied entries from which a checkpoint is due.
+    checkpoint_bytes: u64,
+    /// Dropped with the last clone, when no table is in use any more.
+    _alive: tokio::sync::mpsc::Sender<()>,
+}
+
+impl StateStore {
+    /// Opens or creates the store in a data directory; `alive` is dropped with the last handle.
+    pub(super) fn open(
+        data: &Path,
+        checkpoint_bytes: u64,
+        alive: tokio::sync::mpsc::Sender<()>,
+    ) -> Result<Self, StoreError> {
+        let dir = data.join("rows");
+        fs::create_dir_all(&dir).and_then(|()| sync_dir(data)).map_err(StoreError::file("create", &dir))?;
+        Ok(Self { dir, cache: Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)), checkpoint_bytes, _alive: alive })
+    }
+
+    /// Opens the state of a group, and removes the generations that an interrupted installation has left.
+    pub(super) fn group(&self, group: GroupId) -> Result<GroupStore, StoreError> {
+        let generation = self.generation(group)?;
+        let (current, prefix) = (self.tables_dir(group, generation), format!("g{}-", group.get()));
+        let tables = Arc::new(Tables::open(self, current.clone(), generation, true)?);
+        sync_dir(&self.dir).map_err(StoreError::file("fsync", &self.dir))?;
+        for entry in fs::read_dir(&self.dir).map_err(StoreError::file("read", &self.dir))? {
+            let entry = entry.map_err(StoreError::file("read", &self.dir))?;
+            if entry.file_name().to_string_lossy().starts_with(&prefix) && entry.path() != current {
+                fs::remove_dir_all(entry.path()).map_err(StoreError::file("remove", &entry.path()))?;
+            }
+        }
+        Ok(GroupStore {
+            store: self.clone(),
+            group,
+            recent: Mutex::new(Recent::at(Arc::clone(&tables).view()?.applied)),
+            tables: RwLock::new(tables),
+            writer: Mutex::default(),
+            compaction: Mutex::default(),
+            next_generation: AtomicU64::new(generation + 1),
+        })
+    }
+
+    fn generation(&self, group: GroupId) -> Result<u64, StoreError> {
+        let path = self.generation_file(group);
+        match fs::read_to_string(&path) {
+            Ok(text) => text.parse().map_err(|_| StoreError::Lost(format!("{} has no number", path.display()))),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+            Err(error) => Err(StoreError::file("read", &path)(error)),
+        }
+    }
+
+    fn generation_file(&self, group: GroupId) -> PathBuf {
+        self.dir.join(format!("g{}", group.get()))
+    }
+
+    fn tables_dir(&self, group: GroupId, generation: u64) -> PathBuf {
+        self.dir.join(format!("g{}-{generation}", group.get()))
+    }
+}
+
+fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    fs::File::open(dir)?.sync_all()
+}
+
+/// What a run of entries has done.
+pub(super) struct Step<'a> {
+    /// Changes of rows; they are taken out.
+    pub(super) changes: &'a mut Rows,
+    /// Position after the entries.
+    pub(super) applied: &'a Applied,
+    /// Bytes of the entries.
+    pub(super) entry_bytes: u64,
+    /// Estimated bytes of all rows after them; `None` if there is no estimate.
+    pub(super) row_bytes: Option<u64>,
+}
+
+/// State of a group since its last checkpoint.
+#[derive(Default)]
+struct Recent {
+    /// Changes since the last checkpoint began.
+    collected: Rows,
+    /// Changes that are being written; they stay here if that fails.
+    writing: Option<Arc<Rows>>,
+    /// Position of the group after all these changes.
+    applied: Applied,
+    /// Estimated bytes of all rows at that position.
+    row_bytes: Option<u64>,
+    /// Bytes of the entries since the last checkpoint began.
+    entry_bytes: u64,
+    /// Number of times that a checkpoint was reported as due since the last one began.
+    requests: u64,
+    /// Last entry that the tables have.
+    checkpoint: Option<LogId>,
+    /// Estimated bytes of all rows at the checkpoint.
+    checkpoint_row_bytes: Option<u64>,
+    /// Set by a checkpoint, and cleared once no compaction is due.
+    wants_compaction: bool,
+}
+
+impl Recent {
+    fn at(applied: Applied) -> Self {
+        Self { checkpoint: applied.last, applied, ..Self::default() }
+    }
+}
+
+/// State of one group.
+pub(super) struct GroupStore {
+    store: StateStore,
+    group: GroupId,
+    /// The current generation.
+    tables: RwLock<Arc<Tables>>,
+    /// What the tables lack.
+    recent: Mutex<Recent>,
+    /// Locked during a checkpoint or an installation.
+    writer: Mutex<()>,
+    compaction: Mutex<Compaction>,
+    next_generation: AtomicU64,
+}
+
+impl GroupStore {
+    fn tables(&self) -> Arc<Tables> {
+        Arc::clone(&self.tables.read())
+    }
+
+    /// Returns the position after all changes.
+    pub(super) fn applied(&self) -> Applied {
+        self.recent.lock().applied.clone()
+    }
+
+    /// Returns the id of the last entry that is durable in the tables; `None` before the first checkpoint.
+    pub(super) fn last_checkpoint(&self) -> Option<LogId> {
+        self.recent.lock().checkpoint
+    }
+
+    /// Takes a step into memory, without I/O. Returns whether a [`checkpoint`](Self::checkpoint) is due. If none begins, the next
+    /// one is due after as many bytes again.
+    pub(super) fn collect(&self, Step { changes, applied, entry_bytes, row_bytes }: Step<'_>) -> bool {
+        let mut recent = self.recent.lock();
+        recent.collected.append(changes);
+        recent.applied.clone_from(applied);
+        recent.row_bytes = row_bytes;
+        recent.entry_bytes += entry_bytes;
+        let times = recent.requests + 1;
+        let is_due = recent.collected.bytes() as u64 >= times * COLLECTED_BYTES
+            || recent.entry_bytes >= times.saturating_mul(self.store.checkpoint_bytes);
+        recent.requests += u64::from(is_due);
+        is_due
+    }
+
+    /// Notes the estimated bytes of rows that were loaded. An earlier process may have left deleted rows in the tables.
+    pub(super) fn note_loaded(&self, row_bytes: Option<u64>) {
+        let mut recent = self.recent.lock();
+        (recent.row_bytes, recent.checkpoint_row_bytes, recent.wants_compaction) = (row_bytes, row_bytes, true);
+    }
+
+    /// Returns whether entries were applied since the last checkpoint.
+    pub(super) fn is_behind(&self) -> bool {
+        let recent = self.recent.lock();
+        recent.checkpoint != recent.applied.last
+    }
+
+    /// Returns the value of a row; `None` if there is none.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        {
+            let recent = self.recent.lock();
+            if let Some(change) = recent.collected.get(key).or_else(|| recent.writing.as_ref()?.get(key)) {
+                return Ok(change.value().cloned());
+            }
+        }
+        self.tables().get(key)
+    }
+
+    /// Writes all changes that were collected before the call. They are durable when it returns.
+    pub(super) fn checkpoint(&self) -> Result<(), StoreError> {
+        let _writer = self.writer.lock();
+        let (changes, applied, row_bytes) = {
+            let mut recent = self.recent.lock();
+            if recent.writing.is_some() {
+                return Err(StoreError::Incomplete);
+            }
+            if recent.checkpoint == recent.applied.last {
+                return Ok(());
+            }
+            let changes = Arc::new(std::mem::take(&mut recent.collected));
+            (recent.writing, recent.entry_bytes, recent.requests) = (Some(Arc::clone(&changes)), 0, 0);
+            (changes, recent.applied.clone(), recent.row_bytes)
+        };
+        self.tables().write(changes.iter(), Some(&applied))?;
+        let mut recent = self.recent.lock();
+        (recent.writing, recent.wants_compaction) = (None, true);
+        (recent.checkpoint, recent.checkpoint_row_bytes) = (applied.last, row_bytes);
+        Ok(())
+    }
+
+    /// Returns whether [`compact`](Self::compact) may have work.
+    pub(super) fn wants_compaction(&self) -> bool {
+        self.recent.lock().wants_compaction
+    }
+
+    /// Compacts the tables as far as that is due and the volume has room.
+    pub(super) fn compact(&self) -> Result<(), StoreError> {
+        let mut compaction = self.compaction.lock();
+        let row_bytes = {
+            let mut recent = self.recent.lock();
+            recent.wants_compaction = false;
+            recent.checkpoint_row_bytes
+        };
+        if !compaction.run(&self.tables(), row_bytes)? {
+            self.recent.lock().wants_compaction = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the state at the last checkpoint.
+    pub(super) fn view(&self) -> Result<View, StoreError> {
+        self.tables().view()
+    }
+
+    /// Creates an empty generation. It is removed when it is dropped, unless it was installed.
+    pub(super) fn new_generation(&self) -> Result<Tables, StoreError> {
+        let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
+        Tables::open(&self.store, self.store.tables_dir(self.group, generation), generation, false)
+    }
+
+    /// Replaces rows and position by those of a new generation. Durable when it returns.
+    pub(super) fn install(&self, view: &View) -> Result<(), StoreError> {
+        let _writer = self.writer.lock();
+        let (path, number) = (self.store.generation_file(self.group), view.tables.generation.to_string());
+        sync_dir(&self.store.dir).map_err(StoreError::file("fsync", &self.store.dir))?;
+        // Before the file is written: after a failure it may name either generation.
+        view.tables.set_current(true);
+        covey_log::fs::replace(&path, number.as_bytes(), 0o666).map_err(StoreError::file("write", &path))?;
+        let former = {
+            // Together, so that `get` finds no earlier change beside the new rows.
+            let mut recent = self.recent.lock();
+            *recent = Recent::at(view.applied.clone());
+            std::mem::replace(&mut *self.tables.write(), Arc::clone(&view.tables))
+        };
+        former.set_current(false);
+        Ok(())
+    }
+}
+
+/// Reads the applied rows of a group.
+#[derive(Clone)]
+pub struct RowReader {
+    group: Arc<GroupStore>,
+}
+
+impl RowReader {
+    pub(super) fn new(group: Arc<GroupStore>) -> Self {
+        Self { group }
+    }
+
+    /// Returns the value of a key; `None` if there is no such row.
+    ///
+    /// # Errors
+    /// Returns [`StoreError`] if the store cannot be read.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.group.get(key)
+    }
+}
+
+impl std::fmt::Debug for RowReader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RowReader").field("group", &self.group.group).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,179 @@
+//! The rows of one group on disk: an LSM tree without a journal, in a directory of its own.
+//!
+//! Each write adds sorted tables and is durable when it returns, wholly or not at all. Tables never change, so a reader keeps the
+//! state at which it began, and the tree need not keep older versions of a row.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use lsm_tree::compaction::Leveled;
+use lsm_tree::{AbstractTree as _, AnyTree, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter};
+use parking_lot::Mutex;
+
+use super::{Applied, StateStore, stored_row};
+use crate::raft::{decode, encode};
+use crate::types::StoreError;
+
+/// Key of the applied position. It is below the keys of all rows.
+const APPLIED: &[u8] = &[0];
+/// Sequence number for reads and compactions: only the newest version of a row counts.
+const NEWEST: SeqNo = SeqNo::MAX;
+/// Size in bytes of the tables that a compaction writes. Small tables keep each step short, and its need for space low.
+const TABLE_BYTES: u64 = 8 << 20;
+/// Most tables that are open at a time.
+const OPEN_FILES: usize = 24;
+/// Unmerged writes from which a further write first merges them, even if the volume seems to lack the room.
+const MANY_UNMERGED: usize = 20;
+/// Unmerged writes from which a further write also waits for a compaction that is under way. The tree cannot record more than 255.
+const MOST_UNMERGED: usize = 100;
+
+/// A key and a value.
+pub(crate) type Row = (Bytes, Bytes);
+
+/// One generation of a group's rows.
+pub(crate) struct Tables {
+    tree: AnyTree,
+    /// Number of the generation, which is part of the name of the directory.
+    pub(super) generation: u64,
+    dir: PathBuf,
+    /// False before a received snapshot is installed, and after it is replaced. The directory then goes with this value.
+    is_current: AtomicBool,
+    /// Locked during a compaction.
+    compacting: Mutex<()>,
+    /// Keeps the store open.
+    _store: StateStore,
+}
+
+impl Tables {
+    /// Opens or creates the tables in a directory. They are removed when they are dropped, unless `is_current`.
+    pub(super) fn open(
+        store: &StateStore,
+        dir: PathBuf,
+        generation: u64,
+        is_current: bool,
+    ) -> Result<Self, StoreError> {
+        let next = SequenceNumberCounter::default();
+        let config = Config::new(&dir, next.clone(), SequenceNumberCounter::default());
+        // Not shared: open files would keep the space of a generation that was removed.
+        let files = Arc::new(DescriptorTable::new(OPEN_FILES));
+        let tree = config.use_cache(store.cache.clone()).use_descriptor_table(Some(files)).open()?;
+        next.set(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
+        let (is_current, compacting) = (AtomicBool::new(is_current), Mutex::default());
+        Ok(Self { tree, generation, dir, is_current, compacting, _store: store.clone() })
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(super) fn set_current(&self, is_current: bool) {
+        self.is_current.store(is_current, Ordering::Relaxed);
+    }
+
+    /// Returns the value of a row; `None` if there is none.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let key = stored_row::key(key);
+        let Some(value) = self.tree.get(&key, NEWEST)? else { return Ok(None) };
+        Ok(Some(stored_row::decode(key.into(), value.into())?.1))
+    }
+
+    /// Sets rows, deletes those without a value, and sets the position if there is one. Durable when it returns.
+    pub(crate) fn write<'a>(
+        &self,
+        changes: impl Iterator<Item = (&'a [u8], Option<&'a Bytes>)>,
+        applied: Option<&Applied>,
+    ) -> Result<(), StoreError> {
+        let stored = |(key, value): (&[u8], Option<&Bytes>)| {
+            (stored_row::key(key), value.map(|value| stored_row::value(key, value.clone())))
+        };
+        let mut changes: Vec<_> = changes.map(stored).collect();
+        // The tree panics unless the keys ascend.
+        changes.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        changes.dedup_by(|one, other| one.0 == other.0);
+        self.catch_up()?;
+        let mut ingestion = self.tree.ingestion()?;
+        if let Some(applied) = applied {
+            ingestion.write(APPLIED, encode(applied)?)?;
+        }
+        for (key, value) in changes {
+            match value {
+                Some(value) => ingestion.write(key, value)?,
+                None => ingestion.write_tombstone(key)?,
+            }
+        }
+        Ok(ingestion.finish()?)
+    }
+
+    /// Returns the position and the rows as they are now.
+    pub(crate) fn view(self: Arc<Self>) -> Result<View, StoreError> {
+        let stored = self.tree.iter(NEWEST, None).map(Guard::into_inner);
+        let mut stored = Box::new(stored.map(|row| row.map(|(key, value)| (key.into(), value.into()))));
+        let first: Option<Row> = stored.next().transpose()?;
+        let applied = match first {
+            None => Applied::default(),
+            Some((key, value)) if key == APPLIED => decode(&value)?,
+            Some(_) => return Err(StoreError::Decode("the rows have no position".into())),
+        };
+        Ok(View { applied, stored, tables: self })
+    }
+
+    /// Returns the bytes of all tables.
+    pub(super) fn bytes(&self) -> u64 {
+        self.tree.disk_space()
+    }
+
+    /// Merges earlier writes if they have outrun the compactions: a read may have to look into each of them.
+    fn catch_up(&self) -> Result<(), StoreError> {
+        // A full compaction may take minutes, and the group applies no entries while a checkpoint waits.
+        if self.compacting.is_locked() && self.tree.l0_run_count() < MOST_UNMERGED {
+            return Ok(());
+        }
+        while self.tree.l0_run_count() >= MANY_UNMERGED && self.compact_step()? {}
+        if self.tree.l0_run_count() >= MOST_UNMERGED { self.compact_all() } else { Ok(()) }
+    }
+
+    /// Does one step of leveled compaction. Returns `false` if none was due.
+    pub(crate) fn compact_step(&self) -> Result<bool, StoreError> {
+        let shape = || (0..).map_while(|level| self.tree.level_table_count(level)).collect::<Vec<_>>();
+        let _compacting = self.compacting.lock();
+        let before = shape();
+        self.tree.compact(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)), NEWEST)?;
+        Ok(shape() != before)
+    }
+
+    /// Writes all rows into new tables and removes the old ones, with everything that was deleted or replaced.
+    pub(super) fn compact_all(&self) -> Result<(), StoreError> {
+        let _compacting = self.compacting.lock();
+        Ok(self.tree.major_compact(TABLE_BYTES, NEWEST)?)
+    }
+}
+
+impl Drop for Tables {
+    fn drop(&mut self) {
+        if !self.is_current.load(Ordering::Relaxed)
+            && let Err(error) = std::fs::remove_dir_all(&self.dir)
+        {
+            tracing::warn!(dir = %self.dir.display(), %error, "failed to remove unused rows; the next start removes them");
+        }
+    }
+}
+
+/// The state of a group at one checkpoint. It yields all rows in key order, except that keys of 65,535 bytes or more come last.
+pub(crate) struct View {
+    /// Position of the group with these rows.
+    pub(crate) applied: Applied,
+    stored: Box<dyn Iterator<Item = lsm_tree::Result<Row>> + Send>,
+    /// Keeps the directory.
+    pub(super) tables: Arc<Tables>,
+}
+
+impl Iterator for View {
+    type Item = Result<Row, StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let stored = self.stored.next()?.map_err(StoreError::from);
+        Some(stored.and_then(|(key, value)| stored_row::decode(key, value)))
+    }
+}

@@ -1,0 +1,204 @@
+//! Checkpoints, compaction, snapshots and restarts of one group's state.
+
+use covey_types::{NodeId, ShardId};
+use sha2::{Digest as _, Sha256};
+
+use super::*;
+use crate::raft::LeaderId;
+use crate::snapshot::{Frames, Receiver};
+use crate::upgrade;
+
+const GROUP: GroupId = GroupId::shard(ShardId::new(3));
+const MIB: usize = 1 << 20;
+
+fn open(dir: &Path) -> GroupStore {
+    StateStore::open(dir, 1000, tokio::sync::mpsc::channel(1).0).unwrap().group(GROUP).unwrap()
+}
+
+fn applied(index: u64) -> Applied {
+    let leader = LeaderId { term: 1, node_id: NodeId::new(1) };
+    Applied { last: Some(LogId::new(leader, index)), membership: StoredMembership::default() }
+}
+
+fn collect(group: &GroupStore, index: u64, change: impl FnOnce(&mut Rows)) -> bool {
+    let mut changes = Rows::new();
+    change(&mut changes);
+    group.collect(Step { changes: &mut changes, applied: &applied(index), entry_bytes: 0, row_bytes: None })
+}
+
+fn write(group: &GroupStore, index: u64, change: impl FnOnce(&mut Rows)) {
+    collect(group, index, change);
+    group.checkpoint().unwrap();
+}
+
+fn stored(group: &GroupStore) -> Vec<Row> {
+    group.view().unwrap().map(Result::unwrap).collect()
+}
+
+fn frames(group: &GroupStore) -> Vec<Bytes> {
+    Frames::new(GROUP, group.view().unwrap()).map(Result::unwrap).collect()
+}
+
+fn receive(group: &GroupStore, frames: Vec<Bytes>) -> Result<View, StoreError> {
+    let mut receiver = Receiver::new(GROUP, group)?;
+    frames.into_iter().try_for_each(|frame| receiver.take(frame))?;
+    receiver.finish()
+}
+
+/// Returns a MiB that cannot be compressed.
+fn noise() -> Bytes {
+    (0..MIB / 32).flat_map(|number| Sha256::digest(number.to_be_bytes())).collect()
+}
+
+/// Returns the bytes of all files below a directory.
+fn size(dir: &Path) -> usize {
+    let size_of = |path: PathBuf| if path.is_dir() { size(&path) } else { fs::read(path).unwrap().len() };
+    fs::read_dir(dir).unwrap().map(|entry| size_of(entry.unwrap().path())).sum()
+}
+
+#[test]
+fn a_row_is_read_wherever_it_is_and_a_crash_leaves_rows_and_position_of_one_moment() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    collect(&group, 1, |rows| rows.add("a", "1"));
+    collect(&group, 2, |rows| rows.put("b", "1"));
+    assert_eq!(group.get(b"a").unwrap(), Some("1".into()));
+    group.checkpoint().unwrap();
+    assert_eq!(group.get(b"a").unwrap(), Some("1".into()));
+    collect(&group, 3, |rows| rows.delete("a"));
+    collect(&group, 4, |rows| rows.put("b", "2"));
+    assert_eq!(group.get(b"a").unwrap(), None);
+    assert_eq!(group.get(b"b").unwrap(), Some("2".into()));
+    drop(group);
+    let group = open(dir.path());
+    assert_eq!(group.applied(), applied(2));
+    assert_eq!(stored(&group), [("a".into(), "1".into()), ("b".into(), "1".into())]);
+}
+
+/// More writes than the tree can record without a compaction.
+#[test]
+fn the_last_write_counts_over_restarts_and_without_compactions() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut group = open(dir.path());
+    for index in 1..=270 {
+        write(&group, index, |rows| rows.put("a", index.to_string()));
+        if index % 30 == 0 {
+            drop(group);
+            group = open(dir.path());
+        }
+        assert_eq!(stored(&group), [("a".into(), index.to_string().into())]);
+        assert_eq!(group.get(b"a").unwrap(), Some(index.to_string().into()));
+    }
+}
+
+#[test]
+fn keys_around_the_limit_of_the_tree_are_written_installed_and_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    let all = [65_534, 65_535, 70_000].map(|length| (Bytes::from(vec![7; length]), Bytes::from(length.to_string())));
+    write(&group, 1, |rows| all.iter().for_each(|(key, value)| rows.add(key.clone(), value.clone())));
+    group.install(&receive(&group, frames(&group)).unwrap()).unwrap();
+    for (index, (key, value)) in (2..).zip(&all) {
+        assert!(stored(&group).contains(&(key.clone(), value.clone())));
+        assert_eq!(group.get(key).unwrap().as_ref(), Some(value));
+        write(&group, index, |rows| rows.delete(key.clone()));
+    }
+    assert!(stored(&group).is_empty());
+}
+
+#[test]
+fn a_checkpoint_is_due_by_the_bytes_of_the_rows_that_are_left_or_of_the_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    let body = vec![0; MIB];
+    for index in 0..100 {
+        assert!(!collect(&group, index, |rows| rows.add("a", body.clone())), "at {index}");
+        assert!(!collect(&group, index, |rows| rows.delete("a")));
+    }
+    let is_due = |index: u64| collect(&group, index, |rows| rows.add(index.to_be_bytes(), body.clone()));
+    assert_eq!((101..=108).filter(|index| is_due(*index)).collect::<Vec<_>>(), [104, 108]);
+    group.checkpoint().unwrap();
+    let is_due = |index| {
+        group.collect(Step { changes: &mut Rows::new(), applied: &applied(index), entry_bytes: 600, row_bytes: None })
+    };
+    assert_eq!([109, 110].map(is_due), [false, true]);
+}
+
+#[test]
+fn deleted_rows_give_their_space_back_but_a_view_keeps_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, body) = (open(dir.path()), noise());
+    for index in 1..=12_u64 {
+        write(&group, index, |rows| rows.add(index.to_be_bytes(), body.clone()));
+        group.compact().unwrap();
+    }
+    assert!((12 * MIB..13 * MIB).contains(&size(dir.path())), "each row is stored once");
+    let view = group.view().unwrap();
+    let mut changes = Rows::new();
+    (1..=10_u64).for_each(|index| changes.delete(index.to_be_bytes()));
+    group.collect(Step { changes: &mut changes, applied: &applied(13), entry_bytes: 0, row_bytes: Some(2 << 20) });
+    group.checkpoint().unwrap();
+    group.compact().unwrap();
+    assert_eq!(view.map(Result::unwrap).count(), 12);
+    assert!((2 * MIB..3 * MIB).contains(&size(dir.path())), "{}", size(dir.path()));
+    assert!(stored(&group).len() == 2 && !group.wants_compaction());
+}
+
+#[test]
+fn a_snapshot_counts_only_once_it_is_installed() {
+    let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (leader, follower, body) = (open(one.path()), open(other.path()), noise());
+    write(&leader, 9, |rows| (0..14_u8).for_each(|key| rows.add([key], body.clone())));
+    write(&follower, 1, |rows| rows.add("old", "1"));
+    // A crash runs no destructor.
+    std::mem::forget(receive(&follower, frames(&leader)).unwrap());
+    let follower = open(other.path());
+    assert!(follower.applied() == applied(1) && size(other.path()) < MIB);
+    follower.install(&receive(&follower, frames(&leader)).unwrap()).unwrap();
+    assert_eq!(fs::read_dir(other.path().join("rows")).unwrap().count(), 2, "one generation and its number");
+    let tables = || fs::read_dir(follower.tables().dir().join("tables")).unwrap().map(|file| file.unwrap().path());
+    let received: Vec<PathBuf> = tables().collect();
+    follower.compact().unwrap();
+    assert!(received.len() > 2 && tables().eq(received), "the snapshot is not written again");
+    drop(follower);
+    let follower = open(other.path());
+    assert!(follower.applied() == applied(9) && stored(&follower) == stored(&leader));
+}
+
+#[test]
+fn a_snapshot_with_a_flipped_bit_or_without_a_frame_is_refused_and_leaves_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    write(&group, 1, |rows| (0..3_u8).for_each(|key| rows.add([key], vec![key; MIB])));
+    let whole = frames(&group);
+    assert_eq!(whole.len(), 5);
+    for position in 0..whole.len() {
+        let (mut short, mut flipped) = (whole.clone(), whole.clone());
+        let mut frame = short.remove(position).to_vec();
+        *frame.last_mut().unwrap() ^= 1;
+        flipped[position] = frame.into();
+        assert!(receive(&group, short).is_err() && receive(&group, flipped).is_err(), "frame {position}");
+    }
+    assert_eq!(fs::read_dir(dir.path().join("rows")).unwrap().count(), 1);
+}
+
+#[test]
+fn the_snapshot_file_of_an_earlier_version_is_imported_unless_the_state_is_newer() {
+    let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let earlier = open(one.path());
+    write(&earlier, 5, |rows| rows.add("a", "1"));
+    let file = [b"COVEYSN1".as_slice(), &frames(&earlier).concat()].concat();
+    let (group, snapshots) = (open(other.path()), other.path().join("snapshots"));
+    let import = || {
+        fs::create_dir_all(&snapshots).unwrap();
+        fs::write(snapshots.join(format!("g{}-{:020}.snap", GROUP.get(), 5)), &file).unwrap();
+        upgrade::import_snapshots(other.path(), GROUP, &group).unwrap();
+    };
+    import();
+    assert!(group.applied() == applied(5) && stored(&group) == stored(&earlier));
+    write(&group, 6, |rows| rows.delete("a"));
+    import();
+    assert!(group.applied() == applied(6) && stored(&group).is_empty());
+    upgrade::remove_leftovers(other.path()).unwrap();
+    assert!(!snapshots.exists());
+}
