@@ -31,7 +31,7 @@ use crate::node::Node;
 use crate::observer::Observer;
 use crate::publish::{Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered};
-use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
+use crate::shard::{Inbound, Leader, Memory, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming, Peers};
@@ -44,7 +44,7 @@ pub struct StartOptions {
     pub identity: Arc<Identity>,
     /// The opened segment log.
     pub log: Log,
-    /// Directory of the state store and the snapshots.
+    /// Data directory, for the state store.
     pub dir: PathBuf,
     /// Connections to other nodes.
     pub pool: Pool,
@@ -52,7 +52,7 @@ pub struct StartOptions {
     pub observer: Arc<dyn Observer>,
     /// Decides on wills when they are due.
     pub judge: WillJudge,
-    /// Thresholds of snapshots and of the log.
+    /// Thresholds of checkpoints and of the log.
     pub tuning: Tuning,
     /// Called if a group cannot continue.
     pub fatal: Fatal,
@@ -306,7 +306,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
             replica: replica.clone(),
             meta: node.meta.clone(),
             format_level: node.format_level.clone(),
-            subscription_limit: 2 * node.config.mqtt.max_buffered_bytes / u64::from(node.config.cluster.shards),
+            memory: Memory::new(node.config.mqtt.max_buffered_bytes, node.replicas.clone()),
             context: context.clone(),
             inbound: inputs.inbound,
             effects: inputs.effects,

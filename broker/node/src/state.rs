@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,6 +51,8 @@ fn unreadable(error: impl std::error::Error + Send + Sync + 'static) -> StoreErr
 pub(super) struct ShardReplica {
     /// The state machine.
     pub state: Mutex<shard::ShardState>,
+    /// Bytes of the index of its queues, for readers that must not wait for the state.
+    index_bytes: AtomicU64,
     /// To the shard's leader: effects of entries whose rows can be read.
     effects: mpsc::UnboundedSender<Vec<Effect>>,
 }
@@ -58,7 +61,12 @@ impl ShardReplica {
     /// Returns an empty shard and the receiver of its effects.
     pub(super) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Vec<Effect>>) {
         let (effects, receiver) = mpsc::unbounded_channel();
-        (Arc::new(Self { state: Mutex::default(), effects }), receiver)
+        (Arc::new(Self { state: Mutex::default(), index_bytes: AtomicU64::new(0), effects }), receiver)
+    }
+
+    /// Returns the bytes of memory that the index of the shard's queues is charged.
+    pub(super) fn index_bytes(&self) -> u64 {
+        self.index_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -74,7 +82,11 @@ impl StateMachine for ShardMachine {
     }
 
     fn on_readable(&mut self) {
-        let effects = self.0.state.lock().take_effects();
+        let effects = {
+            let mut state = self.0.state.lock();
+            self.0.index_bytes.store(state.index_bytes(), Ordering::Relaxed);
+            state.take_effects()
+        };
         if !effects.is_empty() {
             tell(&self.0.effects, effects);
         }
@@ -82,6 +94,10 @@ impl StateMachine for ShardMachine {
 
     fn serves_reads(&self) -> bool {
         false
+    }
+
+    fn row_bytes(&self) -> Option<u64> {
+        Some(self.0.state.lock().row_bytes())
     }
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
@@ -92,6 +108,7 @@ impl StateMachine for ShardMachine {
         let state = shard::ShardState::restore(but_bodies.map(|(key, value)| (key.to_vec(), value.to_vec())));
         failure.map_or(Ok(()), Err)?;
         *self.0.state.lock() = state.map_err(unreadable)?;
+        self.on_readable();
         Ok(())
     }
 }
@@ -207,6 +224,10 @@ impl StateMachine for RetainedMachine {
     }
 
     fn on_readable(&mut self) {}
+
+    fn row_bytes(&self) -> Option<u64> {
+        Some(self.0.state.read().bytes())
+    }
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         let state = retained::RetainedState::restore(self.0.limit, collect(rows)?).map_err(unreadable)?;

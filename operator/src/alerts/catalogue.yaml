@@ -389,6 +389,7 @@ alerts:
   - start the consumer; if it is too slow, add clients with the same shared subscription (`$share/<name>/<filter>`)
   - a session that is not needed any more ends when a client connects once as its user, with its client id and CleanStart 1
   - raise sessions.maxQueuedMessages or sessions.maxQueuedBytes if the backlog is legitimate; this rolls the pods, and a session gets the new limit at its next CONNECT
+  - raise resources.limits.memory if the log says `the queues of this node are near their memory limit`
   avoid: Do not restart brokers; queues survive, and nothing is gained.
   clients: >-
     The owner of the full session does not get the messages that were published while it was full, now or later. Other
@@ -819,7 +820,7 @@ alerts:
   description: '{{ $value | humanizePercentage }} of the disk is free; below {raise} (as a ratio) act. A full disk ends the broker.'
   meaning: >-
     The free part of the disk is below {raise}. When it is below storage.reserve, 10 % by default, the broker refuses messages
-    that it would have to store. What is queued is still delivered, but its space may not come back. What was acknowledged is kept.
+    that it would have to store. What is queued is still delivered, and its space comes back. What was acknowledged is kept.
   steps:
   - panel "Queued messages" shows whether a backlog is the reason
   - start the consumers, so that they read their queues

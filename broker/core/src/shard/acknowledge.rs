@@ -55,6 +55,7 @@ impl ShardState {
     ) {
         for (sequence, slot) in removed {
             rows.delete(slot_key(id, sequence));
+            self.slot_bytes -= slot.index_bytes();
             if !slot.received {
                 self.bodies.release(slot.body, rows);
             }

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 use crate::rows::{self, Rows};
 
 /// Bytes of message bodies that are cached in memory besides their rows.
-const CACHE: usize = 32 << 20;
+const CACHE: usize = 16 << 20;
+/// Bytes that a body takes in the cache or in its row, besides its topic and its data.
+const OVERHEAD: usize = 96;
 /// Number of bodies below which the memory of a drained backlog is not worth releasing.
 const KEPT_CAPACITY: usize = 512;
 
@@ -35,6 +37,10 @@ impl Body {
     /// Returns [`rows::Unreadable`] if the bytes are not an encoded body.
     pub fn decode(row: &[u8]) -> Result<Self, rows::Unreadable> {
         rows::decode(b'b', row)
+    }
+
+    fn size(&self) -> usize {
+        OVERHEAD + self.topic.len() + self.data.len()
     }
 
     /// Returns the shard time at which the message expires, in milliseconds; `None` for a message without expiry.
@@ -68,13 +74,17 @@ pub(super) struct Bodies {
     held: HashMap<u64, Held>,
     /// Bytes of the cached bodies, at most [`CACHE`].
     cached: usize,
+    /// Estimated bytes of all bodies.
+    bytes: u64,
 }
 
 /// A stored body.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Held {
     /// Slots that refer to it.
     references: u32,
+    /// Estimated bytes of the body.
+    size: u32,
     /// `None` if it did not fit into the cache, or was stored before the last restart. Boxed, since most of a backlog is not cached.
     body: Option<Box<Body>>,
 }
@@ -83,17 +93,33 @@ impl Bodies {
     /// Stores a body to which `references` slots refer.
     pub(super) fn insert(&mut self, id: u64, body: Body, references: u32, rows: &mut dyn Rows) {
         rows.add(rows::key(b'b', &[id]), rows::encode(&body));
-        let size = body.data.len();
+        let size = body.size();
         let body = (self.cached + size <= CACHE).then(|| Box::new(body));
         if body.is_some() {
             self.cached += size;
         }
-        self.held.insert(id, Held { references, body });
+        let size = u32::try_from(size).unwrap_or(u32::MAX);
+        self.bytes += u64::from(size);
+        self.held.insert(id, Held { references, size, body });
     }
 
-    /// Counts a reference from a slot that was restored.
-    pub(super) fn found(&mut self, id: u64) {
-        self.held.entry(id).or_default().references += 1;
+    /// Counts a reference from a slot that was restored, and that is charged `size` bytes.
+    pub(super) fn found(&mut self, id: u64, size: u32) {
+        let held = self.held.entry(id).or_insert_with(|| {
+            self.bytes += u64::from(size);
+            Held { references: 0, size, body: None }
+        });
+        held.references += 1;
+    }
+
+    /// Returns the number of bodies.
+    pub(super) fn len(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Estimates the bytes of all bodies.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Releases one reference; the last one deletes the row.
@@ -101,7 +127,8 @@ impl Bodies {
         let Some(held) = self.held.get_mut(&id) else { return };
         held.references = held.references.saturating_sub(1);
         if held.references == 0 {
-            self.cached -= held.body.as_ref().map_or(0, |body| body.data.len());
+            self.cached -= held.body.as_ref().map_or(0, |body| body.size());
+            self.bytes -= u64::from(held.size);
             self.held.remove(&id);
             rows.delete(rows::key(b'b', &[id]));
             if self.held.capacity() > 8 * self.held.len().max(KEPT_CAPACITY) {

@@ -8,6 +8,7 @@ use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
+use super::quota::QueueLimits;
 use super::session::{Holder, Limits, SessionId};
 use super::share::ShareId;
 use crate::rows::{self, UnreadableEntry};
@@ -36,7 +37,7 @@ pub enum Operation {
     /// session, a repetition gets the first answer again, except for `missed`. Outcomes: [`Outcome::Claimed`],
     /// [`Outcome::WrongPrincipal`], or [`Outcome::Stale`] if the node's epoch has ended or the claim is a repetition whose
     /// connection has lost the session. The leader answers [`Outcome::Known`] with `false` if there is no room for a new durable
-    /// session, and does not propose the claim.
+    /// session or for the will, and does not propose the claim.
     Claim(Claim),
     /// A connection has ended: its session goes offline, or is removed if its expiry is 0.
     ///
@@ -168,6 +169,10 @@ pub enum Operation {
     ///
     /// Proposed by a leader whose configuration has another limit than the shard. Outcome: [`Outcome::Done`].
     LimitSubscriptions { bytes: u64 },
+    /// From this entry on, an inbox counts as full if a message would take the index of all inboxes above these limits.
+    ///
+    /// Proposed by the leader as the memory of its node fills and empties. Outcome: [`Outcome::Done`].
+    LimitQueues(QueueLimits),
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.

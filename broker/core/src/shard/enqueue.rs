@@ -72,7 +72,7 @@ impl ShardState {
         let matches = self.matching(&publication);
         let once = publication.once.clone();
         let matched = u32::try_from(matches.len()).unwrap_or(u32::MAX);
-        let accepted = self.store(publication, matches, rows);
+        let accepted = self.store(publication, matches, false, rows);
         if accepted < matched {
             self.effects.push(Effect::Missed(u64::from(matched - accepted)));
         }
@@ -151,15 +151,23 @@ impl ShardState {
         }
     }
 
-    /// Appends the message to every matching inbox that has room; returns the number of those.
-    fn store(&mut self, message: Publication, matches: BTreeMap<SessionId, Match>, rows: &mut dyn Rows) -> u32 {
+    /// Appends the message to every matching inbox that has room; returns the number of those. `is_retained` marks a retained
+    /// message for a new subscription.
+    fn store(
+        &mut self,
+        message: Publication,
+        matches: BTreeMap<SessionId, Match>,
+        is_retained: bool,
+        rows: &mut dyn Rows,
+    ) -> u32 {
         let identifier_bytes = if self.has_bounded_entries() { size_of::<u32>() } else { 0 };
         let body = self.header.last_body + 1;
         let mut accepted = 0;
         for (id, matched) in matches {
+            let has_memory = self.has_room_for_slot(id, is_retained);
             let Some((inbox, limits)) = self.inbox_mut(id) else { continue };
             let size = message.queued_bytes() + (identifier_bytes * matched.identifiers.len()) as u64;
-            if !inbox.has_room(limits, size) {
+            if !has_memory || !inbox.has_room(limits, size) {
                 inbox.counters.missed += 1;
                 self.dirty.counters.insert(id);
                 continue;
@@ -172,8 +180,9 @@ impl ShardState {
                 received: false,
                 identifiers: matched.identifiers,
             };
-            let row = rows::encode(&slot);
+            let (row, index_bytes) = (rows::encode(&slot), slot.index_bytes());
             let sequence = inbox.push(slot);
+            self.slot_bytes += index_bytes;
             rows.add(slot_key(id, sequence), row);
             self.dirty.counters.insert(id);
             self.effects.push(Effect::Ready(id));
@@ -218,7 +227,7 @@ impl ShardState {
                 // [MQTT-3.3.1-8] of MQTT 3.1.1: a retained message for a new subscription is sent with the retain flag.
                 matched.retain_as_published = true;
                 let message = Publication { retain: true, ..message };
-                missed += u64::from(self.store(message, BTreeMap::from([(id, matched)]), rows) == 0);
+                missed += u64::from(self.store(message, BTreeMap::from([(id, matched)]), true, rows) == 0);
             }
         }
         if missed > 0 {

@@ -336,4 +336,5 @@ fn bounded_entries(samples: &mut Samples) {
     let mut rows = BTreeMap::new();
     ShardState::default().apply(Entry { time: 0, operations }, &mut rows);
     samples.row("row.u", &rows[&subscription_key(1, "a/#")]);
+    samples.add("Operation.LimitQueues", &Operation::LimitQueues(super::QueueLimits { backlogs: 1105, all: 1106 }));
 }

@@ -1,14 +1,81 @@
-//! The memory of all subscriptions of a shard, and its limit.
+//! The memory of all subscriptions and of all queues of a shard, and their limits.
 //!
-//! Every replica holds the subscriptions, every node their routes, and each start loads them again. Without a limit, a few sessions
+//! Every replica holds the subscriptions and an index of the queued messages, and each start loads them again. Without limits, sessions
 //! that are offline could make all nodes run out of memory for good.
 
+use serde::{Deserialize, Serialize};
+
 use super::command::Outcome;
+use super::session::{SessionId, Slot};
 use super::state::ShardState;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{route_bytes, subscription_bytes};
 
+/// Bytes of memory that a slot is charged, with the spare capacity of its inbox.
+const SLOT_BYTES: u64 = 64;
+/// The same for a body, whatever its size, with the spare capacity of the table of bodies.
+const BODY_BYTES: u64 = 64;
+/// Number of messages from which the inbox of a connected session, or of a share, is a backlog.
+const BACKLOG: usize = 1000;
+/// Number of messages that such an inbox takes whatever the limits are, for example after they were lowered.
+const GUARANTEED: usize = 16;
+/// Bytes on disk that a session or a will is assumed to take.
+const PROFILE_BYTES: u64 = 256;
+
+/// Limits of [`ShardState::index_bytes`]. Value of row `k`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueLimits {
+    /// Bytes up to which backlogs grow: the inboxes of offline sessions, and long ones.
+    pub backlogs: u64,
+    /// Bytes up to which the other inboxes grow. The difference keeps abandoned sessions from stopping clients that keep up.
+    pub all: u64,
+}
+
+impl Slot {
+    /// Returns the bytes of memory that the slot is charged.
+    pub(super) fn index_bytes(&self) -> u64 {
+        SLOT_BYTES + size_of_val(self.identifiers.as_slice()) as u64
+    }
+}
+
 impl ShardState {
+    /// Returns the bytes of memory that the index of all queued messages is charged.
+    pub fn index_bytes(&self) -> u64 {
+        self.slot_bytes + BODY_BYTES * self.bodies.len() as u64
+    }
+
+    /// Returns the limits of [`index_bytes`](Self::index_bytes); `None` before a leader has set them.
+    pub fn queue_limits(&self) -> Option<QueueLimits> {
+        self.queue_limits
+    }
+
+    /// Estimates the bytes that all rows of the shard take on disk.
+    pub fn row_bytes(&self) -> u64 {
+        let profiles = PROFILE_BYTES * (self.sessions.len() + self.wills.len()) as u64;
+        self.bodies.bytes() + self.slot_bytes + self.subscription_bytes + 2 * self.keys.bytes() + profiles
+    }
+
+    /// Applies [`Operation::LimitQueues`](super::Operation::LimitQueues). Queued messages stay.
+    pub(super) fn limit_queues(&mut self, limits: QueueLimits, rows: &mut dyn Rows) -> Outcome {
+        self.queue_limits = Some(limits);
+        rows.put(rows::key(b'k', &[]), rows::encode(&limits));
+        Outcome::Done
+    }
+
+    /// Returns whether the index has room for another slot of a session or a share. Retained messages are read only as fast as
+    /// their client takes them, so they never count as a backlog.
+    pub(super) fn has_room_for_slot(&self, id: SessionId, is_retained: bool) -> bool {
+        let (Some(limits), bytes) = (self.queue_limits, self.index_bytes()) else { return true };
+        if bytes < limits.backlogs {
+            return true;
+        }
+        let queued = match self.sessions.get(&id) {
+            Some(session) => session.profile.holder.map(|_| session.inbox.len()),
+            None => self.shares.get(&id).map(|share| share.inbox.len()),
+        };
+        queued.is_some_and(|queued| queued < GUARANTEED || (bytes < limits.all && (is_retained || queued < BACKLOG)))
+    }
+
     /// Returns the bytes that subscriptions, shares and their routes are charged.
     pub fn subscription_bytes(&self) -> u64 {
         self.subscription_bytes

@@ -19,6 +19,7 @@
 //! | `c`, node | epoch and connection of the last claim of the node |
 //! | `v` | the format level |
 //! | `l` | the limit of all subscriptions, in bytes |
+//! | `k` | the limits of the index of all queues (`QueueLimits`) |
 //! | `o`, key | numbers of an exactly-once key that were seen (`Seen`) |
 //!
 //! Below format level 4 the subscriptions of a session are packed into its rows `s` and `a`. From level 4 on they move to rows `u` when
@@ -158,8 +159,9 @@ impl ShardState {
         let [id, sequence] = rows::numbers(key).ok_or(Unreadable { kind: 'i' })?;
         let slot: Slot = rows::decode(b'i', value)?;
         if !slot.received {
-            self.bodies.found(slot.body);
+            self.bodies.found(slot.body, slot.size);
         }
+        self.slot_bytes += slot.index_bytes();
         self.discarded.entry(id).or_default().put_back(InboxSeq::new(sequence), slot);
         Ok(())
     }
@@ -193,6 +195,7 @@ impl ShardState {
             }
             b'v' => self.format_level = rows::decode(kind, value)?,
             b'l' => self.subscription_limit = Some(rows::decode(kind, value)?),
+            b'k' => self.queue_limits = Some(rows::decode(kind, value)?),
             b'w' => {
                 self.wills.insert(one()?, rows::decode::<Will>(kind, value)?);
             }

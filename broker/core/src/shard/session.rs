@@ -147,7 +147,7 @@ pub struct Session {
     pub(super) awaiting: Awaiting,
     /// Bytes of all its filters.
     pub(super) filter_bytes: usize,
-    /// Whether its subscriptions are stored in its rows `s` and `a`, as below format level 4.
+    /// True while its subscriptions are stored in its rows `s` and `a`, as below format level 4, and not in rows `u`.
     pub(super) is_packed: bool,
 }
 

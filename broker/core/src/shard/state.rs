@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::bodies::Bodies;
 use super::command::{End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
 use super::keys::Keys;
+use super::quota::QueueLimits;
 use super::session::{Awaited, Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
 use crate::rows::{self, Rows};
@@ -91,6 +92,10 @@ pub struct ShardState {
     pub(super) subscription_bytes: u64,
     /// Limit of those bytes; `None` before the first [`Operation::LimitSubscriptions`].
     pub(super) subscription_limit: Option<u64>,
+    /// Bytes that all slots are charged, those of discarded inboxes included.
+    pub(super) slot_bytes: u64,
+    /// Limits of the index of all queues; `None` before the first [`Operation::LimitQueues`].
+    pub(super) queue_limits: Option<QueueLimits>,
     /// Messages to which slots refer.
     pub(super) bodies: Bodies,
     /// Sequence numbers and ended epochs, by sending node.
@@ -176,6 +181,7 @@ impl ShardState {
             Operation::Withdraw { client, holder } => self.withdraw(client, holder, rows),
             Operation::Sweep => Outcome::Done,
             Operation::LimitSubscriptions { bytes } => self.limit_subscriptions(bytes, rows),
+            Operation::LimitQueues(limits) => self.limit_queues(limits, rows),
             Operation::HasSubscription { client, filter } => {
                 let session = self.session_of(&client).map(|(_, session)| session);
                 Outcome::Known(session.is_some_and(|session| session.profile.subscriptions.contains_key(&filter)))

@@ -13,7 +13,7 @@ use super::Membership;
 use crate::network::Reports;
 
 /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 4;
+pub(super) const OWN: u32 = 5;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -34,6 +34,8 @@ impl FormatLevel {
     pub(crate) const ORDERED_CLAIMS: u32 = covey_core::shard::ORDERED_CLAIMS;
     /// Shards spread large work over entries, and store each subscription in a row of its own.
     pub(crate) const BOUNDED_ENTRIES: u32 = covey_core::shard::BOUNDED_ENTRIES;
+    /// Shards apply `Operation::LimitQueues`.
+    pub(crate) const QUEUE_LIMITS: u32 = 5;
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {

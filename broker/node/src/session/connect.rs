@@ -51,7 +51,8 @@ impl Sessions for NodeSessions {
             Some(Outcome::Known(false)) => {
                 info!(
                     client_id = %request.client_id, user = %request.principal,
-                    "refused: the user has sessions.maxPerUser sessions, or the volume of the shard's leader is nearly full"
+                    "refused: the user has sessions.maxPerUser sessions, the will does not fit into memory, or the volume of \
+                     the shard's leader is nearly full"
                 );
                 return Err(ReasonCode::QuotaExceeded);
             }

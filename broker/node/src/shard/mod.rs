@@ -15,7 +15,7 @@ mod members;
 mod wire;
 
 pub(super) use client::{DeliverySink, ShardClient, ShardDialer};
-pub(super) use leader::{Leader, LeaderContext, StoredBodies};
+pub(super) use leader::{Leader, LeaderContext, Memory, StoredBodies};
 pub(super) use link::{Inbound, LeaderEnd, Link, LinkId, LinkSender};
 #[cfg(test)]
 pub(super) use wire::HeldMember;

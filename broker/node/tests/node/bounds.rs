@@ -1,6 +1,7 @@
 //! Bounds of a node as a whole: its memory, the windows of its receivers, and the sessions of a user.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use covey_codec::{QoS, ReasonCode};
 use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
@@ -139,7 +140,7 @@ async fn a_new_durable_session_is_refused_above_the_quota_of_its_user_and_on_a_n
     assert_eq!(connect(&cluster, request(&ids[2], 600)).await, Ok(()), "a removed session makes room");
 }
 
-/// Routes, retained messages and subscriptions have their topic in the key of a row, and fjall limits keys to 65,535 bytes.
+/// Routes, retained messages and subscriptions have their topic in the key of a row, and the state store limits keys to 65,535 bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_longest_topic_is_a_filter_and_a_retained_topic_also_after_a_restart_4_7_3_3() {
     let mut cluster = TestCluster::formed(1).await;
@@ -209,4 +210,68 @@ async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_
         session.session.unsubscribe((0..16).map(|number| wanted(number).filter).collect()).await;
         assert_eq!(subscribe(vec![wanted(15)]).await, [ReasonCode::GrantedQos1], "{client}");
     }
+}
+
+/// Returns a node whose connections have a budget of 128 KiB.
+async fn small_node() -> TestCluster {
+    let mut cluster = TestCluster::configured(1, |config| config.mqtt.max_buffered_bytes = 128 << 10).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+    cluster
+}
+
+/// Publishes until a message is refused, and returns the number of those before it.
+async fn fill(cluster: &TestCluster, topic: &str) -> usize {
+    let publisher = cluster.admitted(0, "publisher").await;
+    for count in 0..3000 {
+        if within("an answer", publisher.session.publish(message(topic, "x"), None)).await != Published::Accepted {
+            return count;
+        }
+    }
+    panic!("no message was refused");
+}
+
+/// Backlogs may take 224 KiB: 1,792 messages, or 448 that four shards hold each.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queues_share_one_limit_of_memory_and_abandoned_ones_do_not_stop_a_client_that_keeps_up() {
+    for (shards, expected) in [(0..1, 1792), (0..4, 448)] {
+        let mut cluster = small_node().await;
+        let ids: Vec<String> = shards.filter_map(|shard| clients_of(shard, "abandoned").next()).collect();
+        for id in &ids {
+            let abandoned = cluster.connect(0, id, 600).await;
+            abandoned.session.subscribe(vec![filter("backlog")]).await;
+            abandoned.session.end(ENDED);
+        }
+        let taken = fill(&cluster, "backlog").await;
+        assert!(taken.abs_diff(expected) <= expected / 20, "{taken} for {expected}");
+        cluster.stop(0).await;
+        cluster.start(0).await;
+        cluster.all_serve().await;
+        assert!(fill(&cluster, "backlog").await < 10, "the limit holds after a restart");
+
+        let mut worker = cluster.connect(0, "worker", 600).await;
+        worker.session.subscribe(vec![filter("jobs")]).await;
+        let publisher = cluster.connect(0, "publisher", 0).await;
+        assert_eq!(publisher.session.publish(message("jobs", "job"), None).await, Published::Accepted);
+        assert_eq!(receive(&mut worker).await.0, "job");
+        drop((worker, publisher));
+        cluster.stop(0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_wills_are_refused_when_their_memory_is_used_up_and_small_or_present_ones_are_not() {
+    let cluster = small_node().await;
+    let connect = async |id: &str, bytes: usize| {
+        let (will, will_delay) = (Some(message("will", &"x".repeat(bytes))), Duration::from_mins(10));
+        let connected = cluster.sessions(0).connect(ConnectRequest { will, will_delay, ..request(id, 600) }).await?;
+        connected.session.end(Ended { drop_will: false, expiry: None });
+        Ok(())
+    };
+    let ids: Vec<String> = clients_of(2, "device").take(3).collect();
+    assert_eq!(connect(&ids[0], 9000).await, Ok(()));
+    assert_eq!(connect(&ids[1], 9000).await, Err(ReasonCode::QuotaExceeded));
+    assert_eq!(connect(&ids[2], 100).await, Ok(()));
+    assert_eq!(connect(&ids[0], 9000).await, Ok(()), "it replaces a will of the same size");
 }

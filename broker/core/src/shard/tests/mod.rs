@@ -12,6 +12,7 @@ use super::*;
 mod claims;
 mod cost;
 mod lifetime;
+mod memory;
 mod share;
 
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -338,6 +339,7 @@ fn any_rule() -> impl Strategy<Value = Operation> {
         2 => (ORDERED_CLAIMS..=BOUNDED_ENTRIES).prop_map(|level| Operation::Upgrade { level }),
         1 => (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
         1 => (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
+        1 => (0_u64..400).prop_map(|backlogs| Operation::LimitQueues(QueueLimits { backlogs, all: backlogs + 200 })),
     ]
 }
 
@@ -411,7 +413,8 @@ fn view(state: &ShardState) -> String {
     let shares: Vec<_> = state.shares().collect();
     let routes: Vec<_> = state.routes().collect();
     let wills: Vec<_> = state.wills().collect();
-    format!("{} {sessions:?} {shares:?} {routes:?} {wills:?} {}", state.time(), state.subscription_bytes())
+    let bytes = (state.subscription_bytes(), state.index_bytes(), state.queue_limits());
+    format!("{} {sessions:?} {shares:?} {routes:?} {wills:?} {bytes:?}", state.time())
 }
 
 proptest! {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use covey_core::shard::{Entry, Operation, Outcome};
+use covey_core::shard::{Entry, Operation, Outcome, QueueLimits};
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, OwnerEpoch};
 use futures::future::BoxFuture;
@@ -99,6 +99,13 @@ impl Batch {
         let bytes = size(&operation);
         self.bytes += bytes;
         self.queue.push_front((operation, waiter, bytes));
+    }
+
+    /// Queues new limits of the queues before the operations that wait. Earlier limits among those would undo them, and are dropped.
+    pub(super) fn replace_queue_limits(&mut self, limits: QueueLimits) {
+        let earlier = self.queue.iter().position(|(operation, ..)| matches!(operation, Operation::LimitQueues(_)));
+        self.bytes -= earlier.and_then(|position| self.queue.remove(position)).map_or(0, |(.., bytes)| bytes);
+        self.push_first(Operation::LimitQueues(limits), Waiter::None);
     }
 
     /// Proposes entries from the queue, as far as the pipeline allows.

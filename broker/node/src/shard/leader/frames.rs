@@ -4,7 +4,7 @@ use std::mem::take;
 
 use bytes::Bytes;
 use covey_codec::topic::{is_shared, split_shared};
-use covey_core::shard::{Claim, Enqueue, Operation, Publication, Qos0Receivers, WantRetained};
+use covey_core::shard::{Claim, Enqueue, Operation, Publication, Qos0Receivers, Session, WantRetained};
 use covey_types::{NodeEpoch, NodeId, OwnerEpoch};
 
 use super::batch::Waiter;
@@ -26,17 +26,12 @@ impl Leader {
                 }
             }
             ToShard::Open(held) => self.open(term, link, held),
-            ToShard::Call { id, operation: Operation::Claim(claim) } if self.has_no_room_for(&claim) => {
-                // The same claim may be on its way into the log, from a former link.
-                let withdraw = Operation::Withdraw { holder: claim.holder(), client: claim.client };
-                term.batch.push(withdraw, Waiter::Refused { link, id });
-            }
+            ToShard::Call { id, operation: Operation::Claim(claim) } => self.on_claim(term, link, id, claim),
             ToShard::Call { id, operation } => {
                 if let Operation::End(end) = &operation {
                     term.deliveries.stop(&end.client, end.owner, &self.replica.state.lock());
                 }
-                let outcome_bytes = self.outcome_bytes(&operation);
-                on_call(term, link, id, operation, outcome_bytes);
+                on_call(term, link, id, operation);
             }
             ToShard::Enqueue(enqueue) => on_enqueue(term, link, enqueue),
             ToShard::Publish(enqueue) => {
@@ -96,20 +91,30 @@ impl Leader {
         receivers
     }
 
-    /// Estimates the bytes of an outcome. Only that of a claim is large: it has all filters of the session.
-    fn outcome_bytes(&self, operation: &Operation) -> usize {
-        let Operation::Claim(claim) = operation else { return 0 };
-        self.replica.state.lock().session_of(&claim.client).map_or(0, |(_, session)| session.filter_bytes())
-    }
-
-    /// Returns whether a claim would open a durable session for which there is no room.
-    fn has_no_room_for(&self, claim: &Claim) -> bool {
-        if claim.expiry == 0 || !self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
-            return false;
+    /// Queues a claim, or refuses it if there is no room for its session or its will.
+    fn on_claim(&self, term: &mut Term, link: LinkId, id: u64, claim: Claim) {
+        let (has_room, filter_bytes) = {
+            let state = self.replica.state.lock();
+            let session = state.session_of(&claim.client).map(|(_, session)| session);
+            let is_new = claim.expiry > 0 && !session.is_some_and(|session| session.profile.durable);
+            let former_will = session.and_then(|session| session.profile.will.as_ref());
+            let has_room = (!is_new || self.context.has_room_for_session(state.durable_sessions_of(&claim.principal)))
+                && claim.will.as_ref().is_none_or(|will| self.admit_will(term, will, former_will));
+            (has_room, session.map_or(0, Session::filter_bytes))
+        };
+        if !has_room && self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
+            // The same claim may be on its way into the log, from a former link.
+            let withdraw = Operation::Withdraw { holder: claim.holder(), client: claim.client };
+            return term.batch.push(withdraw, Waiter::Refused { link, id });
         }
-        let state = self.replica.state.lock();
-        let exists = state.session_of(&claim.client).is_some_and(|(_, session)| session.profile.durable);
-        !exists && !self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
+        // Acknowledgements of the former connection are committed before the session changes hands.
+        flush_acknowledgements(term);
+        let waiter = match &claim.will {
+            Some(will) => Waiter::Claim { link, id, will_topic: will.topic.clone() },
+            None => Waiter::Call { link, id },
+        };
+        // The outcome has all filters of the session.
+        term.batch.push_with_outcome(Operation::Claim(claim), waiter, filter_bytes);
     }
 
     /// Notes acknowledgements, which are committed later, and continues the deliveries.
@@ -176,7 +181,7 @@ fn attach(term: &mut Term, link: LinkId, node: NodeId, epoch: NodeEpoch) -> bool
 }
 
 /// Queues an operation for the log, with the receiver of its outcome.
-fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation, outcome_bytes: usize) {
+fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
     match &operation {
         Operation::Subscribe { client, owner, subscriptions } => {
             let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
@@ -188,8 +193,8 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation, outcome
             term.readings.have_unsubscribed.insert(*owner);
             term.readings.end(client, *owner, filters);
         }
-        // Acknowledgements of the former connection are committed before the session changes hands.
-        Operation::End(_) | Operation::Claim(_) => flush_acknowledgements(term),
+        // Only a connection that holds its session can acknowledge.
+        Operation::End(_) => flush_acknowledgements(term),
         _ => {}
     }
     let waiter = match &operation {
@@ -214,10 +219,9 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation, outcome
             term.shares.acknowledge(*share, client, sequences);
             Waiter::Call { link, id }
         }
-        Operation::Claim(Claim { will: Some(will), .. }) => Waiter::Claim { link, id, will_topic: will.topic.clone() },
         _ => Waiter::Call { link, id },
     };
-    term.batch.push_with_outcome(operation, waiter, outcome_bytes);
+    term.batch.push(operation, waiter);
 }
 
 fn on_enqueue(term: &mut Term, link: LinkId, enqueue: Enqueue) {

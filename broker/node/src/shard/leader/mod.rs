@@ -9,6 +9,7 @@ mod context;
 mod delivery;
 mod expiry;
 mod frames;
+mod memory;
 mod retained;
 mod routes;
 mod sent;
@@ -30,12 +31,14 @@ use tracing::{debug, info};
 
 pub(crate) use bodies::StoredBodies;
 pub(crate) use context::LeaderContext;
+pub(crate) use memory::Memory;
 
 use audit::Audit;
 use batch::{Batch, Waiter};
 use bodies::item;
 use delivery::{Deliveries, Output};
 use expiry::Expiry;
+use memory::Limits;
 use retained::Readings;
 use routes::Routes;
 use sent::Sent;
@@ -74,8 +77,8 @@ pub(crate) struct Leader {
     pub meta: Arc<MetaReplica>,
     /// Which operations all members can apply.
     pub format_level: FormatLevel,
-    /// Most bytes that the subscriptions of the shard may be charged, by this node's configuration.
-    pub subscription_limit: u64,
+    /// Memory of this node for subscriptions, queues and wills.
+    pub memory: Memory,
     /// Callbacks into the node.
     pub context: Arc<dyn LeaderContext>,
     /// Frames of nodes, and beginnings and ends of links.
@@ -88,7 +91,7 @@ pub(crate) struct Leader {
     pub order: u64,
 }
 
-/// State of one term.
+/// State that the leader holds in memory during one Raft term. It is dropped when the term ends.
 struct Term {
     /// Raft term.
     number: u64,
@@ -96,10 +99,8 @@ struct Term {
     group: GroupId,
     /// Format level that the shard has, or that this term has proposed.
     format_level: u32,
-    /// The same for the limit of subscriptions, in bytes.
-    subscription_limit: Option<u64>,
-    /// Whether the subscriptions were near their limit at the last look.
-    is_near_subscription_limit: bool,
+    /// Limits of the memory that the shard takes.
+    limits: Limits,
     /// Reads message bodies that are not in memory.
     bodies: StoredBodies,
     /// Open links, from this node and from others.
@@ -213,7 +214,8 @@ impl Leader {
         if !term.batch.is_empty() && term.acknowledged_since.is_some_and(is_due) {
             flush_acknowledgements(term);
         }
-        self.update_rules(term);
+        self.update_level(term);
+        self.update_limits(term);
         term.batch.propose(&self.raft, term.group);
     }
 
@@ -264,14 +266,13 @@ impl Leader {
 
     fn begin(&self, leadership: Leadership) -> Term {
         info!(shard = self.shard.get(), term = leadership.term, "leading the shard");
-        let group = GroupId::shard(self.shard);
+        let (group, held) = (GroupId::shard(self.shard), self.held_shards());
         let state = self.replica.state.lock();
         Term {
             number: leadership.term,
             group,
             format_level: state.format_level(),
-            subscription_limit: state.subscription_limit(),
-            is_near_subscription_limit: false,
+            limits: Limits::of(&state, held),
             bodies: self.bodies.clone(),
             links: HashMap::new(),
             batch: Batch::new(state.time()),

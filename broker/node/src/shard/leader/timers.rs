@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_core::shard::{Operation, ShardState};
+use covey_core::shard::Operation;
 use tracing::warn;
 
 use super::batch::Waiter;
@@ -21,6 +21,7 @@ impl Leader {
     /// idempotent. Continues the search for expired messages, and bounds the exactly-once keys.
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
+        term.limits.held = self.held_shards();
         let state = self.replica.state.lock();
         for (_, session) in state.sessions() {
             let is_expired = session.is_expired(now);
@@ -41,37 +42,19 @@ impl Leader {
             }
         }
         self.watch_readings(term, &state);
-        self.watch_subscriptions(term, &state);
+        self.watch_memory(term, &state);
         drop(state);
         self.publish_wills(term);
         self.continue_sweep(term);
     }
 
-    /// Gives the shard the format level of the cluster and this node's limit of subscriptions, before the operations that wait.
-    pub(super) fn update_rules(&self, term: &mut Term) {
+    /// Gives the shard the format level of the cluster, before the operations that wait.
+    pub(super) fn update_level(&self, term: &mut Term) {
         for level in [FormatLevel::ORDERED_CLAIMS, FormatLevel::BOUNDED_ENTRIES] {
             if term.format_level < level && self.format_level.is_at_least(level) {
                 term.format_level = level;
                 term.batch.push_first(Operation::Upgrade { level }, Waiter::None);
             }
-        }
-        let bytes = self.subscription_limit;
-        if term.format_level >= FormatLevel::BOUNDED_ENTRIES && term.subscription_limit.replace(bytes) != Some(bytes) {
-            term.batch.push_first(Operation::LimitSubscriptions { bytes }, Waiter::None);
-        }
-    }
-
-    /// Logs when the subscriptions come near their limit.
-    fn watch_subscriptions(&self, term: &mut Term, state: &ShardState) {
-        let (bytes, limit) = (state.subscription_bytes(), self.subscription_limit);
-        let is_near = bytes > limit / 10 * 9;
-        if !std::mem::replace(&mut term.is_near_subscription_limit, is_near) && is_near {
-            warn!(
-                shard = self.shard.get(),
-                bytes,
-                limit,
-                "the subscriptions of the shard are near their limit, above which new ones get 0x97; raise the memory limit"
-            );
         }
     }
 

@@ -18,7 +18,7 @@ use super::{LIMIT, setting};
 
 /// Size of a volume in MiB.
 const VOLUME: u64 = 512;
-/// Its reserve in bytes: a quarter, because the state store may write 8 MiB for each shard at once.
+/// Its reserve in bytes: a quarter, because checkpoints may write 4 MiB for each shard before the log is purged.
 const RESERVE: u64 = (VOLUME << 20) / 4;
 /// Size of a message in bytes.
 const SIZE: usize = 200 << 10;
@@ -140,14 +140,10 @@ async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
     let mut backlog = Backlog::new(cluster).await?;
     backlog.fill().await?;
     cluster.says(0, "the volume is nearly full").await?;
-    // With this setting the consumers start so much later, and they alone have to make room.
-    let late = setting("COVEY_TEST_FULL_SECONDS")?;
-    sleep(Duration::from_secs(late.unwrap_or(0))).await;
+    // Longer than the interval of checkpoints, so that the queues are in the state store.
+    sleep(Duration::from_secs(setting("COVEY_TEST_FULL_SECONDS")?.unwrap_or(20))).await;
     ensure!(processes == BROKERS.map(|broker| cluster.local.running(broker).ok()), "a broker has ended");
     backlog.drain().await?;
-    if late.is_none() {
-        BROKERS.into_iter().try_for_each(|broker| cluster.make_room(broker))?;
-    }
     backlog.resume().await?;
     cluster.says(0, "the volume has room again").await?;
     backlog.drain().await?;
@@ -156,7 +152,7 @@ async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test]
-async fn queues_that_reach_the_reserve_are_drained_and_publishing_resumes_with_room() -> Result<()> {
+async fn queues_that_reach_the_reserve_are_drained_and_publishing_resumes_by_itself() -> Result<()> {
     let cluster = Cluster::start(VOLUME).await?;
     let outcome = Box::pin(fill_with_queues(&cluster)).await;
     cluster.finish(outcome).await

@@ -1,0 +1,55 @@
+//! The limits of the index of all queues.
+
+use super::*;
+
+/// Returns a shard whose index takes 2,000 messages in backlogs and 500 more in other queues.
+fn limited() -> Shard {
+    let mut shard = Shard::default();
+    shard.apply(Operation::LimitQueues(QueueLimits { backlogs: 2000 * 128, all: 2500 * 128 }));
+    shard
+}
+
+/// Connects a client that subscribes to its id.
+fn connect(shard: &mut Shard, client: &str) -> OwnerEpoch {
+    let Operation::Claim(claim) = claim(client, 60, 1) else { unreachable!() };
+    let limits = Limits { messages: 100_000, bytes: 1 << 30, subscriptions: 1 };
+    let Outcome::Claimed(claimed) = shard.apply(Operation::Claim(Claim { limits, ..claim })) else { unreachable!() };
+    shard.subscribe(client, claimed.owner, client, QoS::AtLeastOnce);
+    claimed.owner
+}
+
+/// Publishes 3,000 messages and returns how many were taken.
+fn flood(shard: &mut Shard, topic: &str) -> usize {
+    (0..3000).filter(|_| shard.publish(topic) == Outcome::Enqueued { matched: 1, accepted: 1 }).count()
+}
+
+#[test]
+fn backlogs_leave_memory_for_clients_that_keep_up() {
+    let mut shard = limited();
+    let [slow, offline, _] = ["slow", "offline", "worker"].map(|client| connect(&mut shard, client));
+    shard.apply(Operation::End(End { client: "offline".into(), owner: offline, expiry: None, drop_will: true }));
+    assert_eq!(["slow", "offline", "worker"].map(|topic| flood(&mut shard, topic)), [2000, 0, 500]);
+    assert!(shard.state.session_of("offline").unwrap().1.inbox.has_missed());
+    shard.apply(Operation::Acknowledge { client: "slow".into(), owner: slow, ranges: vec![range(0, 799)] });
+    assert_eq!(flood(&mut shard, "offline"), 300);
+    shard.apply(Operation::LimitQueues(QueueLimits { backlogs: 0, all: 0 }));
+    connect(&mut shard, "late");
+    assert_eq!(flood(&mut shard, "late"), 16);
+}
+
+#[test]
+fn the_size_of_the_rows_is_not_underestimated_and_falls_with_the_queue() {
+    let mut shard = limited();
+    let owner = connect(&mut shard, "c");
+    let empty = (shard.state.row_bytes(), shard.state.index_bytes());
+    for number in 1..=100 {
+        let publication = publication("c", "x".repeat(10_000));
+        shard.apply(Operation::Enqueue(Enqueue { sender: sender(9, number), publication }));
+    }
+    let stored: u64 = shard.rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
+    for state in [&shard.state, &ShardState::restore(shard.rows.clone()).unwrap()] {
+        assert!((stored..stored * 11 / 10).contains(&state.row_bytes()), "{} for {stored}", state.row_bytes());
+    }
+    shard.apply(Operation::Acknowledge { client: "c".into(), owner, ranges: vec![range(0, 99)] });
+    assert_eq!((shard.state.row_bytes(), shard.state.index_bytes()), empty);
+}

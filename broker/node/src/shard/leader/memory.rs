@@ -1,0 +1,205 @@
+//! Limits of the memory that subscriptions, queues and wills take on every replica (docs/adr/0029-queue-memory.md).
+//!
+//! Subscriptions and wills are spread evenly, so each shard has an equal part of their limits. A few queues can hold most messages, so
+//! the shards of a node share one limit for those: each may grow by an equal part of what is free, and its leader renews that grant.
+
+use std::sync::Arc;
+
+use covey_core::shard::{Operation, QueueLimits, ShardState, Will};
+use covey_types::{GroupId, ShardId};
+use tracing::warn;
+
+use super::batch::Waiter;
+use super::{Leader, Term};
+use crate::membership::{FormatLevel, has_replica};
+use crate::state::ShardReplica;
+
+/// Bytes up to which a will is admitted although larger ones have filled their half of the limit.
+const SMALL_WILL_BYTES: u64 = 1024;
+
+/// Memory of a node for the state of its shards.
+#[derive(Debug)]
+pub(crate) struct Memory {
+    /// The budget of the node's connections in bytes: an eighth of its memory limit.
+    budget: u64,
+    /// All shards, by number.
+    replicas: Vec<Arc<ShardReplica>>,
+}
+
+impl Memory {
+    pub(crate) fn new(budget: u64, replicas: Vec<Arc<ShardReplica>>) -> Self {
+        Self { budget, replicas }
+    }
+
+    fn shards(&self) -> u64 {
+        self.replicas.len() as u64
+    }
+
+    /// Returns the most bytes of the subscriptions of one shard.
+    fn subscription_limit(&self) -> u64 {
+        2 * self.budget / self.shards()
+    }
+
+    /// Returns the most bytes of the wills of one shard.
+    fn will_limit(&self) -> u64 {
+        self.budget / self.shards()
+    }
+
+    /// Returns the limits of the index of all queues of the node.
+    fn queue_limits(&self) -> QueueLimits {
+        QueueLimits { backlogs: 2 * self.budget / 8 * 7, all: 2 * self.budget }
+    }
+
+    /// Returns the bytes of the index of the queues of these shards.
+    fn index_bytes(&self, shards: &[ShardId]) -> u64 {
+        shards.iter().filter_map(|shard| self.replicas.get(shard.index())).map(|replica| replica.index_bytes()).sum()
+    }
+
+    /// Returns new limits for a shard whose index has `own` bytes, unless the present ones are near enough.
+    fn grant(&self, own: u64, total: u64, present: Option<QueueLimits>) -> Option<QueueLimits> {
+        // Returns the limit for the shard, and by how much it may be off. Without the lower bound of that, each message would
+        // need a new grant once little is free.
+        let part = |limit: u64| match limit.checked_sub(total).map(|free| free / self.shards()) {
+            Some(part) => (own + part, (part / 2).max(self.budget >> 12)),
+            None => (0, 0),
+        };
+        let (backlogs, all) = (part(self.queue_limits().backlogs), part(self.queue_limits().all));
+        let is_near = |present: u64, (wanted, slack): (u64, u64)| present.abs_diff(wanted) <= slack;
+        let is_kept = present.is_some_and(|present| is_near(present.backlogs, backlogs) && is_near(present.all, all));
+        (!is_kept).then_some(QueueLimits { backlogs: backlogs.0, all: all.0 })
+    }
+}
+
+/// Limits of a shard as far as its leader knows.
+#[derive(Debug)]
+pub(super) struct Limits {
+    /// The limit of subscriptions that the shard has, or that this term has proposed.
+    subscriptions: Option<u64>,
+    /// The same for queues.
+    queues: Option<QueueLimits>,
+    /// Shards of which this node has a replica. The state of one that it has given up never shrinks, so it must not count.
+    pub(super) held: Vec<ShardId>,
+    /// Bytes of all wills at the last count, and of those admitted since.
+    will_bytes: u64,
+    /// True while the warning that subscriptions are near their limit need not be repeated.
+    has_warned_of_subscriptions: bool,
+    /// The same for queues.
+    has_warned_of_queues: bool,
+}
+
+impl Limits {
+    pub(super) fn of(state: &ShardState, held: Vec<ShardId>) -> Self {
+        Self {
+            held,
+            subscriptions: state.subscription_limit(),
+            queues: state.queue_limits(),
+            will_bytes: count_wills(state),
+            has_warned_of_subscriptions: false,
+            has_warned_of_queues: false,
+        }
+    }
+}
+
+fn will_bytes(will: &Will) -> u64 {
+    (will.topic.len() + will.body.len()) as u64
+}
+
+/// Returns the bytes of the wills of all sessions, and of those that are due.
+fn count_wills(state: &ShardState) -> u64 {
+    let of_sessions = state.sessions().filter_map(|(_, session)| session.profile.will.as_ref());
+    of_sessions.chain(state.wills().map(|(_, will)| will)).map(will_bytes).sum()
+}
+
+/// Returns whether `bytes` have risen above nine tenths of `limit` since the last call.
+fn has_come_near(bytes: u64, limit: u64, was_near: &mut bool) -> bool {
+    let is_near = bytes > limit / 10 * 9;
+    !std::mem::replace(was_near, is_near) && is_near
+}
+
+impl Leader {
+    /// Returns the shards of which this node has a replica.
+    pub(super) fn held_shards(&self) -> Vec<ShardId> {
+        let roster = self.meta.roster();
+        let shards =
+            self.raft.groups().into_iter().filter(|group| has_replica(&self.raft, self.raft.node(), *group, &roster));
+        shards.filter_map(GroupId::as_shard).collect()
+    }
+
+    /// Gives the shard the limits that follow from the memory of this node, before the operations that wait.
+    pub(super) fn update_limits(&self, term: &mut Term) {
+        let bytes = self.memory.subscription_limit();
+        if term.format_level >= FormatLevel::BOUNDED_ENTRIES && term.limits.subscriptions.replace(bytes) != Some(bytes)
+        {
+            term.batch.push_first(Operation::LimitSubscriptions { bytes }, Waiter::None);
+        }
+        if self.format_level.is_at_least(FormatLevel::QUEUE_LIMITS)
+            && let Some(limits) = self.memory.grant(
+                self.replica.index_bytes(),
+                self.memory.index_bytes(&term.limits.held),
+                term.limits.queues,
+            )
+        {
+            term.limits.queues = Some(limits);
+            term.batch.replace_queue_limits(limits);
+        }
+    }
+
+    /// Counts the wills, and logs when subscriptions or queues come near their limit.
+    pub(super) fn watch_memory(&self, term: &mut Term, state: &ShardState) {
+        term.limits.will_bytes = count_wills(state);
+        let (shard, bytes, limit) = (self.shard.get(), state.subscription_bytes(), self.memory.subscription_limit());
+        if has_come_near(bytes, limit, &mut term.limits.has_warned_of_subscriptions) {
+            warn!(
+                shard,
+                bytes,
+                limit,
+                "the subscriptions of the shard are near their limit, above which new ones get 0x97; raise the memory limit"
+            );
+        }
+        let (bytes, limit) = (self.memory.index_bytes(&term.limits.held), self.memory.queue_limits().backlogs);
+        if has_come_near(bytes, limit, &mut term.limits.has_warned_of_queues) {
+            warn!(
+                shard,
+                bytes,
+                limit,
+                "the queues of this node are near their memory limit, above which offline sessions and long queues miss \
+                 messages; start their consumers, or raise the memory limit"
+            );
+        }
+    }
+
+    /// Returns whether there is room for a will, and counts it if so. There is always room for one that is no larger than the
+    /// one that it replaces.
+    pub(super) fn admit_will(&self, term: &mut Term, will: &Will, former: Option<&Will>) -> bool {
+        let (bytes, limit) = (will_bytes(will), self.memory.will_limit());
+        let limit = if bytes <= SMALL_WILL_BYTES { limit } else { limit / 2 };
+        let growth = bytes.saturating_sub(former.map_or(0, will_bytes));
+        let has_room = growth == 0 || term.limits.will_bytes < limit;
+        if has_room {
+            term.limits.will_bytes += growth;
+        }
+        has_room
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_shard_may_grow_by_its_part_of_what_is_free_and_a_small_change_needs_no_new_grant() {
+        let memory = Memory::new(128 * MIB, (0..8).map(|_| ShardReplica::new().0).collect());
+        let first = memory.grant(0, 0, None);
+        assert_eq!(first, Some(QueueLimits { backlogs: 28 * MIB, all: 32 * MIB }));
+        assert_eq!(memory.grant(10 * MIB, 10 * MIB, first), None);
+        assert_eq!(memory.grant(64 * MIB, 64 * MIB, first), Some(QueueLimits { backlogs: 84 * MIB, all: 88 * MIB }));
+        assert_eq!(memory.grant(0, 224 * MIB, first), Some(QueueLimits { backlogs: 0, all: 4 * MIB }), "others grew");
+        assert_eq!(
+            memory.grant(MIB, 232 * MIB, first),
+            Some(QueueLimits { backlogs: 0, all: 4 * MIB }),
+            "no backlog grows"
+        );
+    }
+}
