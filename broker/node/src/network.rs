@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto::{AwaitRouteRequest, Frame, peer_client::PeerClient};
@@ -41,6 +41,8 @@ pub(crate) struct Network {
     grantor: mpsc::Sender<Request>,
     /// Number of the next link.
     links: AtomicU64,
+    /// Set when another node asks this one for a lease or forwards a command.
+    is_called: AtomicBool,
 }
 
 impl std::fmt::Debug for Network {
@@ -58,7 +60,26 @@ impl Network {
         leaders: Vec<mpsc::UnboundedSender<Inbound>>,
         grantor: mpsc::Sender<Request>,
     ) -> Arc<Self> {
-        Arc::new(Self { node, raft, meta, channels, leaders, grantor, links: AtomicU64::new(1) })
+        Arc::new(Self {
+            node,
+            raft,
+            meta,
+            channels,
+            leaders,
+            grantor,
+            links: AtomicU64::new(1),
+            is_called: AtomicBool::new(false),
+        })
+    }
+
+    /// Notes that another node has asked this one for a lease, or has forwarded a command such as its request for an epoch.
+    pub(crate) fn note_called(&self) {
+        self.is_called.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether there was such a call since this was last asked.
+    pub(crate) fn take_called(&self) -> bool {
+        self.is_called.swap(false, Ordering::Relaxed)
     }
 
     /// Returns a client of the node's peer service, over the connection for data; `None` if the node is not a member

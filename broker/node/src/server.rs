@@ -80,6 +80,7 @@ impl Peer for PeerService {
     }
 
     async fn propose(&self, request: Request<proto::ProposeRequest>) -> Result<Response<proto::ProposeReply>, Status> {
+        self.network.note_called();
         Ok(Response::new(self.raft.serve_propose(request.into_inner()).await))
     }
 
@@ -104,6 +105,7 @@ impl Peer for PeerService {
         if request.get_ref().data.is_empty() {
             return Ok(Response::new(frame::encode(&self.membership.report())));
         }
+        self.network.note_called();
         let renewal = frame::decode(request.get_ref())?;
         let grant = self.network.ask_grantor(|answer| lease::Request::Renew(renewal, answer)).await;
         let grant = grant.ok_or_else(not_leader)?;

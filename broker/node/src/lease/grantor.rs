@@ -74,7 +74,7 @@ struct Count {
     applied: u64,
     /// Members that the node hears, by its last renewal.
     reaches: Vec<NodeId>,
-    /// Members that the node does not hear although both may hold leases, each with the
+    /// Members that may hold a lease, and that the node does not hear or is not heard by, each with the
     /// boot-time clock at which it was first missed.
     unreached: BTreeMap<NodeId, Duration>,
     /// Boot-time clock at the node's last renewal, granted or not.
@@ -255,27 +255,25 @@ impl Grantor {
         overdue
     }
 
-    /// Records when the node stopped hearing each leased node.
+    /// Records since when the node and each leased node have not heard each other.
     fn note_reach(&self, term: &mut Term, node: NodeId, now: Duration) {
-        let alive = self.leased_nodes(term);
+        let mut unreached = self.leased_nodes(term);
+        unreached.retain(|other| *other != node && !term.hear_each_other(node, *other));
         let Some(count) = term.nodes.get_mut(&node) else { return };
-        let reaches = &count.reaches;
-        count.unreached.retain(|other, _| alive.contains(other) && !reaches.contains(other));
-        for other in alive.iter().filter(|other| **other != node && !reaches.contains(other)) {
-            count.unreached.entry(*other).or_insert(now);
+        count.unreached.retain(|other, _| unreached.contains(other));
+        for other in unreached {
+            count.unreached.entry(other).or_insert(now);
         }
     }
 
     /// Returns whether the node is refused a lease because it and another node have not heard each other for the
-    /// length of a lease. Of the two, the one that reaches fewer members is refused; if equal, the one with the higher id.
+    /// length of a lease.
     fn is_cut_off(&self, term: &Term, node: NodeId, now: Duration) -> bool {
-        let links = |node: NodeId| term.nodes.get(&node).map_or(0, |count| count.reaches.len());
         let since =
             |from: NodeId, to: NodeId| term.nodes.get(&from).and_then(|count| count.unreached.get(&to)).copied();
         self.leased_nodes(term).into_iter().filter(|other| *other != node).any(|other| {
             let cut = [since(node, other), since(other, node)].into_iter().flatten().min();
-            let loses = (links(node), std::cmp::Reverse(node)) < (links(other), std::cmp::Reverse(other));
-            let lost = cut.is_some_and(|cut| now > cut + self.lease) && loses;
+            let lost = cut.is_some_and(|cut| now > cut + self.lease) && term.yields_to(node, other);
             if lost {
                 info!(%node, %other, "lease refused: the two do not reach each other");
             }
@@ -298,6 +296,19 @@ impl Term {
             *count = Count { epoch: Some(epoch), since: now, unreached, renewed: count.renewed, ..Count::default() };
         }
         count
+    }
+
+    /// Returns whether each of two nodes hears the other, by their last renewals.
+    fn hear_each_other(&self, one: NodeId, other: NodeId) -> bool {
+        let hears = |node, heard| self.nodes.get(&node).is_some_and(|count| count.reaches.contains(&heard));
+        hears(one, other) && hears(other, one)
+    }
+
+    /// Returns whether `node` is the one to refuse of two that do not hear each other: it has fewer links that work both ways, or as
+    /// many and the higher id.
+    fn yields_to(&self, node: NodeId, other: NodeId) -> bool {
+        let links = |node: NodeId| self.nodes.keys().filter(|other| self.hear_each_other(node, **other)).count();
+        (links(node), std::cmp::Reverse(node)) < (links(other), std::cmp::Reverse(other))
     }
 
     /// Records a commit index and drops those that are too old.
@@ -340,6 +351,16 @@ mod tests {
             is_due
         };
         assert_eq!((0..20).filter(is_due).collect::<Vec<_>>(), [10, 11, 15, 19]);
+    }
+
+    /// It hears more nodes than they do.
+    #[test]
+    fn a_node_that_no_other_can_call_is_the_one_to_refuse() {
+        let (mut term, [deaf, one, other]) = (Term::new(1), [1, 2, 3].map(NodeId::new));
+        for (node, reaches) in [(deaf, vec![one, other]), (one, vec![other]), (other, vec![one])] {
+            term.nodes.insert(node, Count { reaches, ..Count::default() });
+        }
+        assert!([one, other].into_iter().all(|sound| term.yields_to(deaf, sound) && !term.yields_to(sound, deaf)));
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //! Raft keeps a leader that a majority follows, also if another node cannot send to it. Invariant: a leadership moves only
 //! from a node without a lease to one with a lease that does not hear it, or hears a member which it does not reach. A node
 //! that is slow in applying, a start and a member that is down therefore move nothing.
+//!
+//! Meta is different, because its leader always gets a lease. It moves when no other node calls that leader any more.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +19,8 @@ use crate::network::Reports;
 
 /// Consecutive rounds of reports that must name a successor before it gets a leadership.
 const ROUNDS: u32 = 3;
+/// Consecutive rounds without a call after which the leader of meta hands it over: the length of a lease.
+const UNCALLED_ROUNDS: u32 = 6;
 
 /// Members that are better connected than this node, each with the number of consecutive rounds that showed it.
 #[derive(Debug, Default)]
@@ -41,9 +45,18 @@ impl Membership {
     /// Asks for reports while this node leads groups without a lease, and hands the groups over. Never returns.
     pub(crate) async fn hand_over_when_cut_off(self: Arc<Self>) {
         let lease = self.node.config.fence.lease;
-        let mut successors = Successors::default();
+        let (mut successors, mut uncalled) = (Successors::default(), 0);
         loop {
             tokio::time::sleep(lease / 6).await;
+            let is_called = self.node.network.take_called();
+            uncalled = if is_called || !self.node.leads(GroupId::META) { 0 } else { uncalled + 1 };
+            if uncalled >= UNCALLED_ROUNDS {
+                uncalled = 0;
+                let reports = self.node.network.reports(lease / 3).await;
+                let reached: Vec<NodeId> =
+                    reports.into_iter().filter_map(|(node, report)| report.map(|_| node)).collect();
+                self.hand_over(GroupId::META, &reached).await;
+            }
             if self.groups_led_without_lease().is_empty() {
                 successors = Successors::default();
                 continue;
@@ -53,7 +66,7 @@ impl Membership {
         }
     }
 
-    /// Meta is left out: every node with a lease reaches its leader.
+    /// Leaves meta out: every node with a lease reaches its leader.
     fn groups_led_without_lease(&self) -> Vec<GroupId> {
         if self.node.has_lease() {
             return Vec::new();

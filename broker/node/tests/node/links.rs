@@ -39,6 +39,11 @@ impl Links {
         self.cuts.send_modify(|cuts| cuts.extend([(one, other), (other, one)]));
     }
 
+    /// Lets no call of one node reach the other. Calls in the other direction are answered.
+    pub(crate) fn cut_calls(&self, from: usize, to: usize) {
+        self.cuts.send_modify(|cuts| cuts.extend([(from, to)]));
+    }
+
     /// Ends all cuts, and closes the connections that were cut.
     pub(crate) fn heal(&self) {
         self.cuts.send_modify(BTreeSet::clear);

@@ -91,6 +91,38 @@ async fn publishes_go_on_while_two_nodes_reach_only_the_meta_leader() {
     Box::pin(cut_one_link(true)).await;
 }
 
+/// Lets no call reach node 0, whose own calls are answered. The clients use the other two.
+async fn cut_calls_to_one_node(meta_leader: usize) {
+    let cluster = cluster().await;
+    cluster.lead(GroupId::META, meta_leader).await;
+    let mut workers = workers(&cluster, &[1, 2]).await;
+    let mut publisher = client("publisher", 1, &[2, 1]);
+    publish(&cluster, &mut publisher, 1..=3).await;
+    let leases = || [0, 1, 2].map(|ordinal| cluster.node(ordinal).has_lease());
+    // One after the other: two followers that lose their connections together may elect one of them.
+    cluster.links().cut_calls(1, 0);
+    until("a node is fenced", || leases().contains(&false)).await;
+    cluster.links().cut_calls(2, 0);
+    until("only the node that cannot be called is fenced", || leases() == [false, true, true]).await;
+    publish(&cluster, &mut publisher, 4..=6).await;
+    count(&cluster, &mut workers, 6).await;
+    assert!(!cluster.node(0).has_lease(), "it stays fenced");
+    cluster.links().heal();
+    publisher.move_to(&[0]);
+    publish(&cluster, &mut publisher, 7..=9).await;
+    count(&cluster, &mut workers, 9).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishes_go_on_while_no_node_can_call_the_meta_leader() {
+    Box::pin(cut_calls_to_one_node(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishes_go_on_while_no_node_can_call_the_leader_of_a_shard() {
+    Box::pin(cut_calls_to_one_node(1)).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_that_are_each_alone_acknowledge_nothing_and_lose_nothing() {
     let cluster = cluster().await;

@@ -18,7 +18,7 @@ use super::LIMIT;
 use super::cluster::{BROKERS, Cluster, Switch};
 use super::load::{Load, STREAMS, durable, numbered};
 
-/// What happens to a broker.
+/// A fault of one broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// SIGKILL.
@@ -74,7 +74,7 @@ impl Fault {
             Self::Pause => pause(cluster, load, broker).await?,
             Self::CutOutgoing => cut(cluster, others(broker).map(|other| (broker, other)), load.flows()).await?,
             Self::CutIncoming => {
-                cut(cluster, others(broker).map(|other| (other, broker)), flows_past(cluster, load, broker)).await?;
+                cut(cluster, others(broker).map(|other| (other, broker)), load.flows()).await?;
             }
             Self::ClockJump => jump(cluster, load, broker).await?,
             Self::SlowDisk => slow_down(cluster, load, broker).await?,
@@ -168,11 +168,6 @@ async fn cut(cluster: &Cluster, pairs: [(usize, usize); 2], meanwhile: impl Futu
     pairs.into_iter().try_for_each(|(from, to)| cluster.set(from, Switch::LostTo(to), 0))
 }
 
-/// Waits until messages flow although the broker cannot be called. If it leads meta, the others lose their leases instead.
-async fn flows_past(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> {
-    if others(broker).iter().any(|other| cluster.has_said(*other, "epoch over")) { Ok(()) } else { load.flows().await }
-}
-
 /// Offline sessions, which expire after half an hour, and a connection to the broker must outlast the jumps.
 async fn jump(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> {
     let address = cluster.local.address(broker);
@@ -214,7 +209,8 @@ async fn slow_down(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> 
 /// The broker must end and say why, and the others must go on.
 async fn fail_syncs(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> {
     cluster.set(broker, Switch::SyncError, Errno::IO.raw_os_error().into())?;
-    cluster.says(broker, "failed to sync the log: Input/output error").await?;
+    // Of the log, or of a checkpoint if that comes first.
+    cluster.says(broker, ": Input/output error").await?;
     cluster.says(broker, "this process ends now").await?;
     load.flows().await?;
     ensure!(!cluster.is_ready(broker).await, "a broker is ready although no fsync succeeds");
