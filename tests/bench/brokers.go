@@ -33,6 +33,7 @@ type programs struct {
 	before                          string // an earlier binary of Covey, to compare with
 	rounds                          int    // how often Covey is measured
 	tls                             bool   // whether transports are compared, and not numbers of nodes
+	cgroup                          cgroup // in which Covey starts; empty for that of this program
 }
 
 // candidate is a broker in one configuration.
@@ -201,6 +202,7 @@ type coveyReport struct {
 			Addresses []string
 			HTTP      string
 			Pid       *int
+			Config    string
 		}
 		Users []struct{ Username, Password string }
 	}
@@ -212,6 +214,17 @@ func (p programs) startCovey(replicas int) starter {
 	}
 }
 
+// startWith starts Covey with one more line in the spec of its cluster.
+func (p programs) startWith(replicas int, field string) starter {
+	return func(directory string, port int) (*running, error) {
+		return p.startLocal(directory, port, manifestWith(replicas, field), nil)
+	}
+}
+
+func manifestWith(replicas int, field string) string {
+	return strings.Replace(fmt.Sprintf(manifest, replicas), "spec:\n", "spec:\n  "+field+"\n", 1)
+}
+
 // startLocal runs `covey local` with a manifest. `config` is nil unless its listener has TLS.
 func (p programs) startLocal(directory string, port int, text string, config *tls.Config) (*running, error) {
 	file, err := write(directory, "bench.yaml", text)
@@ -219,7 +232,8 @@ func (p programs) startLocal(directory string, port int, text string, config *tl
 		return nil, err
 	}
 	data := filepath.Join(directory, "data")
-	command, err := launch(directory, p.covey, "local", file, "--data", data, "--port", fmt.Sprint(port))
+	line := p.cgroup.enter(p.covey, "local", file, "--data", data, "--port", fmt.Sprint(port))
+	command, err := launch(directory, line[0], line[1:]...)
 	if err != nil {
 		return nil, err
 	}
@@ -257,6 +271,7 @@ func (b *running) readReport(file string) error {
 		b.addresses = append(b.addresses, broker.Addresses[0])
 		b.pids = append(b.pids, *broker.Pid)
 		b.metrics = append(b.metrics, "http://"+broker.HTTP+"/metrics")
+		b.data = append(b.data, filepath.Join(filepath.Dir(broker.Config), "data"))
 	}
 	user := report.Clusters[0].Users[0]
 	b.who = account{user: user.Username, password: user.Password}

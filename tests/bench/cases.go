@@ -62,8 +62,8 @@ var scenarios = []scenario{
 	load{name: caseDurable, qos: 1, lanes: 10, subscribers: 1, window: 16}.scenario(),
 	load{name: caseQos2, qos: 2, lanes: 10, subscribers: 1, window: 16}.scenario(),
 	{caseSubscribe, 0, subscribeInTurn},
-	{caseFill, 0, fillQueues},
-	{caseDrain, 1, drainQueues},
+	{caseFill, 0, offline.fill},
+	{caseDrain, 1, offline.drain},
 	{caseSessions, 0, connects{name: caseSessions, workers: 64, durable: true}.run},
 	{caseRetained, 0, publishRetained},
 }

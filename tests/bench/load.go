@@ -16,21 +16,30 @@ const (
 	warmUp      = 500 * time.Millisecond
 	// Time without progress after which outstanding messages count as lost.
 	stall = 5 * time.Second
+	// Subscribers of a lane with several topics that connect at the same time. Each waits for commits.
+	connectingAtOnce = 64
 )
 
 // load is one case: lanes of one publisher and some subscribers, each lane with its own topic. A lane has at most
-// window messages outstanding: a message is done when every subscriber of the lane has it and, above QoS 0, the publisher
+// window messages outstanding: a message is done when every subscriber of its topic has it and, above QoS 0, the publisher
 // has its last acknowledgement. Queues therefore stay short, and latency does not include the time in a growing backlog.
 type load struct {
 	name        string
 	qos         byte
 	clean       bool
 	lanes       int
-	subscribers int  // of each lane
+	subscribers int  // of each topic
+	topics      int  // of each lane, which publishes to them in turn; 0 is one
 	fanIn       bool // whether all lanes have the same subscribers
 	window      int
 	rate        int           // messages a second of all lanes together; 0 is as many as the window allows
 	patience    time.Duration // in addition to stall
+}
+
+// turn returns the topic of a lane's message, and the number of the message among those of that topic.
+func (l load) turn(message int) (topic, number int) {
+	topics := max(l.topics, 1)
+	return message % topics, message / topics
 }
 
 // outcome is the result of a case.
@@ -45,15 +54,16 @@ type outcome struct {
 	CPU           time.Duration // of the broker's processes, per delivery
 	Fsyncs        float64
 	FsyncMean     time.Duration
+	Resident      int64 // bytes of the broker's processes under the load; only with -growth
 }
 
 type lane struct {
 	load      load
 	number    int
-	topic     string
+	topics    []string
 	publisher *client
-	writing   sync.Mutex // locked to write to the publisher, since readAcks sends PUBREL
-	receivers []*receiver
+	writing   sync.Mutex     // locked to write to the publisher, since readAcks sends PUBREL
+	receivers []*receiver    // those of the first topic, then those of the second, and so on
 	slots     chan uint16    // free slots
 	left      []atomic.Int32 // per slot: number of deliveries and acknowledgements that are outstanding
 	sequence  []atomic.Int64 // per slot: number of its message
@@ -64,7 +74,7 @@ type lane struct {
 // receiver is one subscriber. Only its goroutine may use its fields until that has ended.
 type receiver struct {
 	client     *client
-	seen       [][]bool // by lane and number
+	seen       [][]bool // by lane, and by number among the messages of the topic
 	latencies  []int64
 	duplicates int
 	err        error
@@ -114,8 +124,12 @@ func (l load) runBeside(b *running, duration time.Duration, beside func()) (outc
 // connect opens all connections. The publisher and the first subscriber of a lane use different nodes if there are several.
 func (l load) connect(b *running) (lanes []*lane, receivers []*receiver, err error) {
 	for n := range l.lanes {
-		ln := &lane{load: l, number: n, topic: fmt.Sprintf("bench/%s/%d", l.name, n), slots: make(chan uint16, l.window),
+		ln := &lane{load: l, number: n, slots: make(chan uint16, l.window),
 			left: make([]atomic.Int32, l.window), sequence: make([]atomic.Int64, l.window)}
+		topics := max(l.topics, 1)
+		for topic := range topics {
+			ln.topics = append(ln.topics, fmt.Sprintf("bench/%s/%d", l.name, n*topics+topic))
+		}
 		for slot := range l.window {
 			ln.slots <- uint16(slot)
 		}
@@ -139,22 +153,39 @@ func (l load) connect(b *running) (lanes []*lane, receivers []*receiver, err err
 }
 
 func (ln *lane) subscribe(b *running) error {
-	l, filter := ln.load, ln.topic
+	ln.receivers = make([]*receiver, len(ln.topics)*ln.load.subscribers)
+	workers := min(len(ln.topics), connectingAtOnce)
+	_, err := together(workers, func(w int) (err error) {
+		for k := w; k < len(ln.receivers) && err == nil; k += workers {
+			ln.receivers[k], err = ln.subscriber(b, k)
+		}
+		return err
+	})
+	return err
+}
+
+// subscriber connects receiver k of the lane.
+func (ln *lane) subscriber(b *running, k int) (*receiver, error) {
+	l, filter, source := ln.load, ln.topics[k/ln.load.subscribers], "127.0.0.1"
 	if l.fanIn {
 		filter = fmt.Sprintf("bench/%s/+", l.name)
 	}
-	for k := range l.subscribers {
-		c, err := dial(b.address(ln.number+k+1), "127.0.0.1", fmt.Sprintf("%s-sub-%d-%d", l.name, ln.number, k), l.clean, b.who)
-		if err != nil {
-			return err
-		}
-		if err := c.subscribe(filter, l.qos); err != nil {
-			return err
-		}
-		c.grow()
-		ln.receivers = append(ln.receivers, &receiver{client: c, seen: make([][]bool, l.lanes)})
+	if l.topics > 1 {
+		// The ports of one address would run out, because those of the last run are still in TIME_WAIT.
+		source = fmt.Sprintf("127.1.0.%d", ln.number+1)
 	}
-	return nil
+	c, err := dial(b.address(ln.number+k+1), source, fmt.Sprintf("%s-sub-%d-%d", l.name, ln.number, k), l.clean, b.who)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.subscribe(filter, l.qos); err != nil {
+		return nil, err
+	}
+	// With more topics than the window a subscriber gets one message at a time, and thousands of large buffers are a waste.
+	if l.topics <= l.window {
+		c.grow()
+	}
+	return &receiver{client: c, seen: make([][]bool, l.lanes)}, nil
 }
 
 // write publishes until `until`, and returns when every message is done or nothing has moved for `stall`.
@@ -212,10 +243,11 @@ func (ln *lane) publish(slot uint16, payload []byte, now time.Time) error {
 	binary.BigEndian.PutUint64(payload[8:], uint64(now.UnixNano()))
 	binary.BigEndian.PutUint16(payload[16:], slot)
 	binary.BigEndian.PutUint16(payload[18:], uint16(ln.number))
+	topic, _ := ln.load.turn(ln.sent)
 	ln.sent++
 	ln.writing.Lock()
 	defer ln.writing.Unlock()
-	return ln.publisher.publish(ln.topic, ln.load.qos<<1, slot+1, payload)
+	return ln.publisher.publish(ln.topics[topic], ln.load.qos<<1, slot+1, payload)
 }
 
 func (ln *lane) flush() error {
@@ -238,7 +270,7 @@ func (ln *lane) take() (uint16, error) {
 	case slot := <-ln.slots:
 		return slot, nil
 	case <-time.After(stall + ln.load.patience):
-		return 0, fmt.Errorf("%s: no progress after %d messages", ln.topic, ln.sent)
+		return 0, fmt.Errorf("%s: no progress after %d messages", ln.topics[0], ln.sent)
 	}
 }
 
@@ -288,7 +320,8 @@ func (r *receiver) read(lanes []*lane, from, until int64) error {
 			return fmt.Errorf("a message has %d bytes", len(payload))
 		}
 		now, lane := time.Now().UnixNano(), binary.BigEndian.Uint16(payload[18:])
-		if !mark(&r.seen[lane], int(binary.BigEndian.Uint64(payload))) {
+		_, number := lanes[lane].load.turn(int(binary.BigEndian.Uint64(payload)))
+		if !mark(&r.seen[lane], number) {
 			r.duplicates++
 			continue
 		}
@@ -319,8 +352,9 @@ func collect(lanes []*lane, receivers []*receiver, duration time.Duration) outco
 			if !acked {
 				o.Unacked++
 			}
-			for _, r := range ln.receivers {
-				if has(r.seen[ln.number], n) {
+			topic, number := ln.load.turn(n)
+			for _, r := range ln.receivers[topic*ln.load.subscribers:][:ln.load.subscribers] {
+				if has(r.seen[ln.number], number) {
 					o.Delivered++
 				} else if acked {
 					o.Lost++

@@ -11,12 +11,13 @@ import (
 	"time"
 )
 
-// relay is a minimal broker for one topic. It acknowledges every message and forwards all but every dropEvery-th one.
+// relay is a minimal broker with one subscriber for each topic. It acknowledges every message and forwards all but every
+// dropEvery-th one.
 type relay struct {
-	dropEvery  int
-	mu         sync.Mutex
-	subscriber net.Conn
-	count      int
+	dropEvery   int
+	mu          sync.Mutex
+	subscribers map[string]net.Conn // by topic
+	count       int
 }
 
 func (r *relay) listen(t *testing.T) *running {
@@ -24,6 +25,7 @@ func (r *relay) listen(t *testing.T) *running {
 	if err != nil {
 		t.Fatal(err)
 	}
+	r.subscribers = make(map[string]net.Conn)
 	t.Cleanup(func() { listener.Close() })
 	go func() {
 		for {
@@ -64,7 +66,7 @@ func (r *relay) answer(conn net.Conn, first byte, body []byte) {
 	case 1:
 		conn.Write([]byte{0x20, 2, 0, 0})
 	case 8:
-		r.subscriber = conn
+		r.subscribers[string(body[4:len(body)-1])] = conn
 		conn.Write([]byte{0x90, 3, body[0], body[1], 1})
 	case typePublish:
 		topic := 2 + int(binary.BigEndian.Uint16(body))
@@ -72,7 +74,7 @@ func (r *relay) answer(conn net.Conn, first byte, body []byte) {
 		r.count++
 		if r.dropEvery == 0 || r.count%r.dropEvery != 0 {
 			packet := binary.AppendUvarint([]byte{first}, uint64(len(body)))
-			r.subscriber.Write(bytes.Join([][]byte{packet, body}, nil))
+			r.subscribers[string(body[2:topic])].Write(bytes.Join([][]byte{packet, body}, nil))
 		}
 	}
 }
@@ -95,5 +97,13 @@ func TestAnAcknowledgedMessageThatDoesNotArriveIsLost(t *testing.T) {
 	all.add("relay", "case", 1, result, nil)
 	if len(all.failures) != 1 {
 		t.Fatalf("a loss was not recorded as a failure: %+v", all)
+	}
+}
+
+func TestALaneWithSeveralTopicsCountsTheLossesOfEach(t *testing.T) {
+	b := (&relay{dropEvery: 100}).listen(t)
+	result, err := load{name: "relay", qos: 1, lanes: 1, topics: 7, subscribers: 1, window: 4}.run(b, 200*time.Millisecond)
+	if err == nil || result.Lost != 4 || result.Delivered != 396 || result.Duplicates != 0 {
+		t.Fatalf("%+v, %v", result, err)
 	}
 }

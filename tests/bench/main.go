@@ -1,6 +1,7 @@
 // Command bench measures brokers one after the other on loopback: Mosquitto, NATS with JetStream, rumqttd and Covey.
 // It prints Markdown tables, each rate with its ratio to Mosquitto in the same run. It exits with status 1 if a broker
-// lost a message that it acknowledged, because its numbers are then meaningless.
+// lost a message that it acknowledged, because its numbers are then meaningless. With -growth it measures only Covey:
+// how it grows with cores, shards, sessions and a backlog.
 package main
 
 import (
@@ -24,6 +25,8 @@ type options struct {
 	cases       *regexp.Regexp
 	kills       int
 	pauses      int
+	growth      string // directory for the pictures; empty unless growth is measured
+	backlog     int
 }
 
 func main() {
@@ -42,6 +45,8 @@ func main() {
 	flag.IntVar(&o.connections, "connections", 2000, "`number` of idle connections whose memory is measured")
 	flag.IntVar(&o.kills, "kills", 0, "how `often` one of three nodes of Covey is killed")
 	flag.IntVar(&o.pauses, "pauses", 0, "how `often` one of three nodes of Covey is paused for 10 s")
+	flag.StringVar(&o.growth, "growth", "", "measure only Covey, once, in the cases cores, shards, sessions and backlog, and draw them into this `directory`")
+	flag.IntVar(&o.backlog, "backlog", 1_000_000, "`number` of messages that the case backlog of -growth queues")
 	flag.BoolVar(&pinned, "pin", false, "run the brokers on core 0 and the clients on core 1")
 	o.only, o.cases = pattern("only", "measure only brokers whose name matches this `expression`"),
 		pattern("cases", "run only cases whose name matches this `expression`")
@@ -87,6 +92,9 @@ func (o options) run() ([]string, error) {
 	defer os.RemoveAll(directory)
 	if err := describe(directory); err != nil {
 		return nil, err
+	}
+	if o.growth != "" {
+		return o.measureGrowth(directory)
 	}
 	var all table
 	for _, candidate := range o.programs.candidates() {

@@ -25,6 +25,7 @@ type running struct {
 	name      string
 	addresses []string
 	metrics   []string // URLs; only for Covey
+	data      []string // directories; only for Covey
 	who       account
 	pids      []int
 	commands  []*exec.Cmd // what was started, and is stopped

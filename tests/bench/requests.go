@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"time"
 )
@@ -11,8 +12,6 @@ import (
 // Cases in which clients wait for the answers of the broker, and nobody receives meanwhile.
 
 const (
-	offlineSessions = 10
-	offlineMessages = 10_000 // for each session
 	// Covey's Receive Maximum, and so the most that one client may have unacknowledged.
 	offlineWindow  = 64
 	retainedWindow = 50
@@ -20,6 +19,15 @@ const (
 	// NATS allows a session 65,535 divided by mostInflight subscriptions.
 	mostFilters = 250
 )
+
+// queues are durable sessions whose clients are away while messages for them are published.
+type queues struct {
+	sessions int
+	messages int  // for each session
+	random   bool // whether payloads are random bytes, which a store cannot compress; otherwise they are zeros
+}
+
+var offline = queues{sessions: 10, messages: 10_000}
 
 // together runs `work` for each number below `count` at the same time, and returns how long all of it took.
 func together(count int, work func(n int) error) (time.Duration, error) {
@@ -33,11 +41,14 @@ func together(count int, work func(n int) error) (time.Duration, error) {
 }
 
 // pipeline publishes numbered messages at QoS 1, `window` at a time, while `more` wants another one. It returns their number.
-func pipeline(c *client, flags byte, window int, topic func(n int) string, more func(n int) bool) (int, error) {
+func pipeline(c *client, flags byte, window int, random bool, topic func(n int) string, more func(n int) bool) (int, error) {
 	payload, sent := make([]byte, payloadSize), 0
 	for acknowledged := 0; ; acknowledged++ {
 		for ; sent-acknowledged < window && more(sent); sent++ {
 			binary.BigEndian.PutUint64(payload, uint64(sent))
+			for at := 8; random && at < payloadSize; at += 8 {
+				binary.BigEndian.PutUint64(payload[at:], rand.Uint64())
+			}
 			if err := c.publish(topic(sent), flags, uint16(sent%60_000+1), payload); err != nil {
 				return acknowledged, err
 			}
@@ -61,9 +72,9 @@ func offlineSession(b *running, n int) (*client, error) {
 	return dial(b.address(n+1), "127.0.0.1", fmt.Sprintf("offline-%d", n), false, b.who)
 }
 
-// fillQueues publishes to durable sessions whose clients are away.
-func fillQueues(b *running, _ time.Duration) (outcome, error) {
-	publishers := make([]*client, offlineSessions)
+// fill opens the sessions, lets their clients leave, and publishes to them.
+func (q queues) fill(b *running, _ time.Duration) (outcome, error) {
+	publishers := make([]*client, q.sessions)
 	for n := range publishers {
 		c, err := offlineSession(b, n)
 		if err != nil {
@@ -78,18 +89,18 @@ func fillQueues(b *running, _ time.Duration) (outcome, error) {
 		defer publishers[n].socket.Close()
 		publishers[n].grow()
 	}
-	took, err := together(offlineSessions, func(n int) error {
+	took, err := together(q.sessions, func(n int) error {
 		topic := offlineTopic(n)
-		_, err := pipeline(publishers[n], 1<<1, offlineWindow, func(int) string { return topic }, func(sent int) bool { return sent < offlineMessages })
+		_, err := pipeline(publishers[n], 1<<1, offlineWindow, q.random, func(int) string { return topic }, func(sent int) bool { return sent < q.messages })
 		return err
 	})
-	return counted(offlineSessions*offlineMessages, took), err
+	return counted(q.sessions*q.messages, took), err
 }
 
-// drainQueues lets the clients return for what fillQueues has published.
-func drainQueues(b *running, _ time.Duration) (outcome, error) {
-	arrived := make([]int, offlineSessions)
-	took, err := together(offlineSessions, func(n int) error {
+// drain lets the clients return for what fill has published.
+func (q queues) drain(b *running, _ time.Duration) (outcome, error) {
+	arrived := make([]int, q.sessions)
+	took, err := together(q.sessions, func(n int) error {
 		c, err := offlineSession(b, n)
 		if err != nil {
 			return err
@@ -97,7 +108,7 @@ func drainQueues(b *running, _ time.Duration) (outcome, error) {
 		defer c.socket.Close()
 		c.grow()
 		var seen []bool
-		for arrived[n] < offlineMessages {
+		for arrived[n] < q.messages {
 			if c.in.Buffered() == 0 {
 				_ = c.conn.SetReadDeadline(time.Now().Add(stall))
 			}
@@ -116,7 +127,7 @@ func drainQueues(b *running, _ time.Duration) (outcome, error) {
 		delivered += count
 	}
 	o := counted(delivered, took)
-	o.Published = offlineSessions * offlineMessages
+	o.Published = q.sessions * q.messages
 	o.Lost = o.Published - delivered
 	return o, err
 }
@@ -131,7 +142,7 @@ func publishRetained(b *running, duration time.Duration) (outcome, error) {
 	c.grow()
 	start := time.Now()
 	topic := func(n int) string { return fmt.Sprintf("bench/retained/%d", n) }
-	count, err := pipeline(c, 1<<1|retainFlag, retainedWindow, topic, func(n int) bool { return n < mostRetained && time.Since(start) < duration })
+	count, err := pipeline(c, 1<<1|retainFlag, retainedWindow, false, topic, func(n int) bool { return n < mostRetained && time.Since(start) < duration })
 	return counted(count, time.Since(start)), err
 }
 

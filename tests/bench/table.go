@@ -22,8 +22,9 @@ type table struct {
 	failures []string
 }
 
-// add adds a result. The loss of a message acknowledged at QoS 1 is a failure, and so is a case that could not run.
-func (t *table) add(broker, name string, qos byte, result outcome, err error) {
+// add adds a result and returns its row. The loss of a message acknowledged at QoS 1 is a failure, and so is a case that
+// could not run.
+func (t *table) add(broker, name string, qos byte, result outcome, err error) row {
 	fmt.Fprintf(os.Stderr, "bench: %s, %s: %.0f\n", broker, name, result.Rate)
 	if t.rows == nil {
 		t.rows = make(map[string][]row)
@@ -49,9 +50,18 @@ func (t *table) add(broker, name string, qos byte, result outcome, err error) {
 	}
 	if err != nil {
 		note += ", FAILED"
-		t.failures = append(t.failures, fmt.Sprintf("%s, %s: %v", broker, name, err))
 	}
-	t.rows[name] = append(t.rows[name], row{broker, result, note, err != nil})
+	t.fail(broker+", "+name, err)
+	r := row{broker, result, note, err != nil}
+	t.rows[name] = append(t.rows[name], r)
+	return r
+}
+
+// fail records a failure, unless the error is nil.
+func (t *table) fail(what string, err error) {
+	if err != nil {
+		t.failures = append(t.failures, fmt.Sprintf("%s: %v", what, err))
+	}
 }
 
 func (t *table) print() {

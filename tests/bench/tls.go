@@ -8,7 +8,6 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
-	"strings"
 	"time"
 )
 
@@ -36,7 +35,7 @@ func (p programs) startTLS(sessions tls.ClientSessionCache) starter {
 		config := &tls.Config{ServerName: "localhost", RootCAs: x509.NewCertPool(), ClientSessionCache: sessions,
 			CurvePreferences: []tls.CurveID{tls.X25519}}
 		config.RootCAs.AppendCertsFromPEM(certificate)
-		text := strings.Replace(fmt.Sprintf(manifest, 1), "replicas: 1", "replicas: 1\n  "+tlsListener, 1)
+		text := manifestWith(1, tlsListener)
 		return p.startLocal(directory, port, text+"\n"+fmt.Sprintf(tlsSecret, certificate, key), config)
 	}
 }
