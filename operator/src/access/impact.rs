@@ -100,7 +100,7 @@ pub(crate) struct Cuts(Option<BTreeSet<String>>);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Terms<'a> {
     pub(crate) impact: Impact<'a>,
-    /// The revision that was approved last.
+    /// The [`HeldRules::revision`] that was approved last.
     pub(crate) approved: Option<&'a str>,
     /// Whether the status of the cluster says that a change is held.
     pub(crate) was_held: bool,
@@ -138,7 +138,7 @@ impl Cuts {
 /// A change of rules that waits for approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldRules {
-    /// Identifies the users with their former and their new rules.
+    /// Digest of the users with their former and their new rules. It is not the revision of a document.
     pub revision: String,
     /// Names of the users, sorted.
     pub users: Vec<String>,
