@@ -53,8 +53,12 @@ async fn look_after(group: &Group, log: &Log, tuning: &Tuning, context: &NodeCon
     loop {
         ticks.tick().await;
         let pins = log.pinned(tuning.max_log_behind);
-        let forced = pins.iter().find(|pin| pin.group == group.id.get()).map_or(0, |pin| pin.up_to_index);
-        let status = group.status();
+        let pin = pins.iter().find(|pin| pin.group == group.id.get());
+        let (forced, status) = (pin.map_or(0, |pin| pin.up_to_index), group.status());
+        if pin.is_some() && status.purged >= status.commit.max(status.applied) {
+            // Entries that are not known to be committed cannot be purged. A node that was removed from a group keeps some for good.
+            log.relocate(group.id.get());
+        }
         // A round after the checkpoint, so that a follower that becomes leader has what the third replica may lack.
         let up_to = reported.min(forced.max(unneeded(&status)));
         if up_to > status.purged {

@@ -153,7 +153,8 @@ impl GroupState {
         (floor < self.first).then_some(floor)
     }
 
-    fn read(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
+    /// Returns the live entries of a range, each with its index.
+    pub(super) fn read(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
         let start = range.start.max(self.first);
         let skip = usize::try_from(start - self.first).unwrap_or(usize::MAX);
         (start..range.end).zip(self.entries.iter().skip(skip).cloned()).collect()

@@ -355,6 +355,21 @@ impl Log {
         }
     }
 
+    /// Has the writer write the entries of a group again, into the current segment, so that they no longer hold older segments.
+    /// Readers see no change, and after a crash the entries are in one place or the other.
+    pub fn relocate(&self, group: u16) {
+        let mut state = self.handle.shared.state.lock();
+        let live = state.groups.get(&group).map(|state| state.read(&(0..u64::MAX))).unwrap_or_default();
+        let Some(first_index) = live.first().map(|(index, _)| *index) else { return };
+        let entries = live.into_iter().map(|(_, entry)| entry).collect();
+        let records =
+            vec![Record::Truncate { group, from_index: first_index }, Record::Entries { group, first_index, entries }];
+        if state.admit(&records).is_ok() {
+            state.enqueue(records, Box::new(drop));
+            self.handle.shared.work.notify_one();
+        }
+    }
+
     /// Submits records and waits for the fsync.
     ///
     /// # Errors

@@ -216,3 +216,25 @@ async fn a_replica_that_is_too_far_behind_does_not_hold_the_log_and_gets_a_snaps
     assert!(cluster.net.snapshots_sent.load(Ordering::Relaxed) > 0);
     cluster.assert_no_fatal();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_entry_that_is_not_committed_does_not_pin_the_log_and_is_kept() {
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 256 << 10, ..tiny() });
+    cluster.segment_bytes = 32 << 10;
+    cluster.start(1, 0).await;
+    cluster.cluster(1).initialize(&members(&[(1, 0)])).await.unwrap();
+    cluster.start(2, 1).await;
+    cluster.set_voters(OTHER, &members(&[(1, 0), (2, 1)]), &BTreeMap::new()).await;
+    cluster.converged(OTHER).await;
+    let before = cluster.cluster(1).status(OTHER).last;
+    cluster.stop(2).await;
+    drop(cluster.cluster(1).propose(OTHER, command(1, 1, 300)));
+    eventually("the entry is not in the log", || cluster.cluster(1).status(OTHER).last > before).await;
+    fill(&cluster, 1, 1, 4000).await;
+    eventually("the log did not shrink", || cluster.nodes[&1].log.metrics().bytes < 512 << 10).await;
+    cluster.stop(1).await;
+    cluster.start(1, 0).await;
+    cluster.start(2, 1).await;
+    assert_eq!(cluster.converged(OTHER).await.len(), 1);
+    cluster.assert_no_fatal();
+}

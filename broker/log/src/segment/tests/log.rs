@@ -244,3 +244,21 @@ async fn write_waits_for_the_fsync() {
     log.close();
     assert!(matches!(log.write(vec![vote(1, "v")]).await, Err(Error::Closed)));
 }
+
+#[test]
+fn relocated_entries_free_their_segment_and_are_there_after_a_restart() {
+    let sim = Sim::default();
+    let options = Options { segment_bytes: 300, ..options(&sim).0 };
+    let log = Log::open(dir(), options.clone()).unwrap().0;
+    write(&log, vec![entries(7, 0, &["purged", "a", "b"]), purge(7, 0), entries(8, 0, &["c"])]).unwrap();
+    for index in 0..100 {
+        write(&log, vec![entries(1, index, &["an entry of some length"]), purge(1, index)]).unwrap();
+    }
+    assert!(log.metrics().segments > 10);
+    let before = content(&log, 0..10);
+    (0..10).for_each(|group| log.relocate(group));
+    assert_eq!(content(&log, 0..10), before);
+    log.close();
+    assert!(log.metrics().segments <= 2, "{:?}", log.metrics());
+    assert_eq!(content(&Log::open(dir(), options).unwrap().0, 0..10), before);
+}
