@@ -20,7 +20,7 @@ const (
 	mebibyte = 1 << 20
 )
 
-// wide is the load of qos1-durable with enough sessions for every shard.
+// wide is the case qos1-durable with 64 sessions instead of 10, so that every shard gets messages.
 var wide = load{name: caseDurable, qos: 1, lanes: 64, subscribers: 1, window: 16}
 
 // sweep is a case that changes one quantity. Each step has a new cluster, so that it inherits nothing from the last one.
@@ -29,7 +29,7 @@ type sweep struct {
 	axis        string // the quantity, with its unit
 	steps       []float64
 	nodes       []int
-	memory      bool // whether the picture shows resident memory too
+	memory      bool // adds a chart of resident memory to the picture
 	// run measures one step. It returns a `skipped` if this machine cannot.
 	run func(nodes int, step float64) (outcome, error)
 }

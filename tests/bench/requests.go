@@ -24,7 +24,7 @@ const (
 type queues struct {
 	sessions int
 	messages int  // for each session
-	random   bool // whether payloads are random bytes, which a store cannot compress; otherwise they are zeros
+	random   bool // fills payloads with random bytes instead of zeros, so that a store cannot compress them
 }
 
 var offline = queues{sessions: 10, messages: 10_000}
