@@ -217,7 +217,7 @@ pub(crate) fn is_requested(dir: &Path, node: NodeId) -> io::Result<bool> {
 /// which changes nothing.
 pub(crate) fn forget_request(dir: &Path) -> io::Result<()> {
     fs::remove_file(dir.join(REQUEST))?;
-    fs::File::open(dir)?.sync_all()
+    covey_log::fs::sync_dir(dir)
 }
 
 #[cfg(test)]

@@ -53,7 +53,9 @@ pub struct UnreadableEntry {
     reason = "postcard fails on a full buffer or on a sequence without length; there is neither"
 )]
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("a vector takes every value")
+    // Counting first is cheaper than a vector that grows, and rows in memory then have no spare capacity.
+    let size = postcard::experimental::serialized_size(value).unwrap_or_default();
+    postcard::to_extend(value, Vec::with_capacity(size)).expect("a vector takes every value")
 }
 
 /// Decodes a log entry; `group` is used for the error only.

@@ -1,4 +1,4 @@
-//! Replaces small files atomically: the marker and the copy of the access document.
+//! Durable changes of small files and of directories.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -23,6 +23,14 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
+    sync_dir(dir)
+}
+
+/// Makes the creations, renames and removals in a directory durable.
+///
+/// # Errors
+/// The directory cannot be opened or fsynced.
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 

@@ -43,14 +43,9 @@ impl Change {
     }
 }
 
-/// Changes of rows by one or more commands; the last change of a key counts.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rows {
-    /// By key.
-    changes: HashMap<Vec<u8>, Change>,
-    /// Bytes of memory that `changes` takes.
-    bytes: usize,
-}
+/// Changes of rows by one or more commands, in order.
+#[derive(Debug, Default)]
+pub struct Rows(Vec<(Vec<u8>, Change)>);
 
 impl Rows {
     /// Returns an empty set of changes.
@@ -61,24 +56,35 @@ impl Rows {
     /// Sets a row that does not exist. Unlike after [`put`](Self::put), a deletion before the changes are written leaves
     /// nothing to write.
     pub fn add(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) {
-        self.change(key.into(), Change::Add(value.into()));
+        self.0.push((key.into(), Change::Add(value.into())));
     }
 
     /// Sets a row, replacing an earlier value.
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) {
-        self.change(key.into(), Change::Put(value.into()));
+        self.0.push((key.into(), Change::Put(value.into())));
     }
 
     /// Deletes a row; does nothing if there is none.
     pub fn delete(&mut self, key: impl Into<Vec<u8>>) {
-        self.change(key.into(), Change::Delete);
+        self.0.push((key.into(), Change::Delete));
     }
 
     /// Returns whether there are no changes.
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty()
+        self.0.is_empty()
     }
+}
 
+/// The sum of many [`Rows`]: one change for each key.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Changes {
+    /// By key.
+    changes: HashMap<Vec<u8>, Change>,
+    /// Bytes of memory that `changes` takes.
+    bytes: usize,
+}
+
+impl Changes {
     /// Returns the bytes of memory that the changes take.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
@@ -90,9 +96,8 @@ impl Rows {
     }
 
     /// Adds later changes, and leaves `later` empty.
-    pub(super) fn append(&mut self, later: &mut Self) {
-        later.bytes = 0;
-        for (key, change) in later.changes.drain() {
+    pub(super) fn append(&mut self, later: &mut Rows) {
+        for (key, change) in later.0.drain(..) {
             self.change(key, change);
         }
     }
@@ -129,34 +134,34 @@ impl Rows {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_row_that_came_and_went_leaves_no_trace() {
+    fn append(changes: &mut Changes, change: impl FnOnce(&mut Rows)) {
         let mut rows = Rows::new();
-        rows.add("a", "1");
-        rows.put("a", "22");
-        assert_eq!(rows.get(b"a"), Some(&Change::Add("22".into())));
-        rows.delete("a");
-        assert_eq!(rows, Rows::new());
-        // The store may have this one.
-        rows.put("b", "1");
-        rows.delete("b");
-        assert_eq!(rows.get(b"b"), Some(&Change::Delete));
-        rows.add("b", "2");
-        rows.delete("b");
-        assert_eq!(rows.get(b"b"), Some(&Change::Delete));
-        assert_eq!(rows.bytes(), CHANGE_BYTES + 1);
+        change(&mut rows);
+        changes.append(&mut rows);
+        assert!(rows.is_empty());
     }
 
     #[test]
-    fn later_changes_count_and_bytes_are_those_of_what_is_left() {
-        let (mut rows, mut later) = (Rows::new(), Rows::new());
-        rows.add("a", "1");
-        rows.put("b", "1");
-        later.delete("a");
-        later.put("b", "333");
-        rows.append(&mut later);
-        assert!(later.is_empty() && later.bytes() == 0);
-        assert_eq!(rows.get(b"a"), None);
-        assert_eq!(rows.bytes(), CHANGE_BYTES + 4);
+    fn a_row_that_came_and_went_leaves_no_trace() {
+        let mut changes = Changes::default();
+        append(&mut changes, |rows| {
+            rows.add("a", "1");
+            rows.put("a", "22");
+        });
+        assert_eq!(changes.get(b"a"), Some(&Change::Add("22".into())));
+        assert_eq!(changes.bytes(), CHANGE_BYTES + 3);
+        append(&mut changes, |rows| rows.delete("a"));
+        assert_eq!(changes, Changes::default());
+    }
+
+    #[test]
+    fn a_row_that_the_store_may_have_is_deleted_there() {
+        let mut changes = Changes::default();
+        append(&mut changes, |rows| rows.put("b", "1"));
+        for _ in 0..2 {
+            append(&mut changes, |rows| rows.delete("b"));
+            assert_eq!((changes.get(b"b"), changes.bytes()), (Some(&Change::Delete), CHANGE_BYTES + 1));
+            append(&mut changes, |rows| rows.add("b", "2"));
+        }
     }
 }

@@ -353,7 +353,7 @@ impl Left {
             let deleted = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             deleted.map_err(io_error("delete", &path))?;
         }
-        let sync = || File::open(&dir)?.sync_all();
+        let sync = || crate::fs::sync_dir(&dir);
         sync().map_err(io_error("sync", &dir))?;
         let path = dir.join(MARKER);
         fs::remove_file(&path).and_then(|()| sync()).map_err(io_error("delete", &path))?;

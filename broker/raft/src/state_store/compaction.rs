@@ -54,7 +54,7 @@ impl Compaction {
     }
 }
 
-/// Returns whether the volume has room for this many bytes. It is assumed to if it does not say.
+/// Returns whether the volume has room for this many bytes. Returns `true` if its free space cannot be read.
 fn has_room(tables: &Tables, bytes: u64) -> bool {
     Space::read(tables.dir()).ok().is_none_or(|space| space.free >= bytes + MARGIN_BYTES)
 }

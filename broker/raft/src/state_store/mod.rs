@@ -27,13 +27,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use covey_log::fs::sync_dir;
 use covey_types::GroupId;
 use lsm_tree::Cache;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
 use super::raft::{LogId, StoredMembership};
-use super::rows::Rows;
+use super::rows::{Changes, Rows};
 use super::types::StoreError;
 use compaction::Compaction;
 
@@ -117,11 +118,7 @@ impl StateStore {
     }
 }
 
-fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    fs::File::open(dir)?.sync_all()
-}
-
-/// What a run of entries has done.
+/// Result of applying some entries.
 pub(super) struct Step<'a> {
     /// Changes of rows; they are taken out.
     pub(super) changes: &'a mut Rows,
@@ -137,9 +134,9 @@ pub(super) struct Step<'a> {
 #[derive(Default)]
 struct Recent {
     /// Changes since the last checkpoint began.
-    collected: Rows,
+    collected: Changes,
     /// Changes that are being written; they stay here if that fails.
-    writing: Option<Arc<Rows>>,
+    writing: Option<Arc<Changes>>,
     /// Position of the group after all these changes.
     applied: Applied,
     /// Estimated bytes of all rows at that position.
@@ -168,7 +165,7 @@ pub(super) struct GroupStore {
     group: GroupId,
     /// The current generation.
     tables: RwLock<Arc<Tables>>,
-    /// What the tables lack.
+    /// Changes that are not in the tables yet.
     recent: Mutex<Recent>,
     /// Locked during a checkpoint or an installation.
     writer: Mutex<()>,
