@@ -147,13 +147,18 @@ fn from_shard(samples: &mut Samples) {
 }
 
 fn leases(samples: &mut Samples) {
-    let renewal =
-        Renewal { node: NODE, epoch: NodeEpoch::new(1030), sequence: 1031, applied: 1032, reaches: vec![NODE, OTHER] };
+    let renewal = Renewal {
+        node: NODE,
+        epoch: NodeEpoch::new(1030),
+        sequence: Some(1031),
+        applied: 1032,
+        reaches: vec![NODE, OTHER],
+    };
     samples.add("Renewal", &renewal);
     let granted = Verdict::Granted { commit: 1033, leased: vec![OTHER, NODE], anew: true };
-    samples.add("Grant.Granted", &Grant { sequence: 1034, verdict: granted });
-    samples.add("Grant.Refused", &Grant { sequence: 1035, verdict: Verdict::Refused });
-    samples.add("Grant.Ended", &Grant { sequence: 1036, verdict: Verdict::Ended });
+    samples.add("Grant.Granted", &Grant { sequence: Some(1034), verdict: granted });
+    samples.add("Grant.Refused", &Grant { sequence: Some(1035), verdict: Verdict::Refused });
+    samples.add("Grant.Ended", &Grant { sequence: Some(1036), verdict: Verdict::Ended });
     samples.add("Report", &Report { has_lease: true, reaches: vec![NODE], level: 3, cluster_level: 2 });
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_core::meta::{Command, Member};
+use covey_core::meta::{Command, Member, MetaState};
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, NodeEpoch, NodeId};
 use tokio::sync::{mpsc, oneshot};
@@ -138,6 +138,10 @@ impl Grantor {
         }
         for request in requests {
             match request {
+                Request::Renew(renewal @ Renewal { sequence: None, .. }, answer) => {
+                    term.note_applied(&renewal, &self.meta.state.read());
+                    reply(answer, Grant { sequence: None, verdict: Verdict::Refused });
+                }
                 Request::Renew(renewal, answer) => {
                     let verdict = self.judge(term, &renewal);
                     renewals.push((renewal, verdict, answer));
@@ -148,18 +152,19 @@ impl Grantor {
                 }
             }
         }
-        let applied = self.applied_by_all(term);
-        let (ready, waiting) = std::mem::take(&mut term.waiting).into_iter().partition(|(index, _)| *index <= applied);
-        term.waiting = waiting;
-        let ready: Vec<(u64, oneshot::Sender<()>)> = ready;
+        // Before the state is read, so that the state has every epoch that began up to this index.
+        let own = *self.raft.applied(GroupId::META).borrow();
+        let everywhere = term.applied_in_open_epochs(&self.meta.state.read()).min(own);
+        term.take_waiting(everywhere).into_iter().for_each(|answer| reply(answer, ()));
+        let ready = term.take_waiting(self.applied_by_leased(term));
         if renewals.is_empty() && ready.is_empty() && overdue.is_empty() {
             return;
         }
-        // Without a confirmation by a majority nothing is answered: another leader may have answered already.
+        // The rest needs a confirmation by a majority: another leader may have granted leases since.
         let Ok(commit) = self.raft.read_index(GroupId::META).await else { return };
         term.note_commit(commit);
         self.grant(term, renewals, commit);
-        for (_, answer) in ready {
+        for answer in ready {
             reply(answer, ());
         }
         for (node, epoch) in overdue {
@@ -188,13 +193,7 @@ impl Grantor {
     /// Decides on a renewal. Commit index and leased nodes of a grant are filled in after the ReadIndex round.
     fn judge(&self, term: &mut Term, renewal: &Renewal) -> Verdict {
         let now = clock::now();
-        let current = {
-            let state = self.meta.state.read();
-            state
-                .member(renewal.node)
-                .is_some_and(|member| !member.removed && member.open_epoch() == Some(renewal.epoch))
-        };
-        if !current {
+        if !term.note_applied(renewal, &self.meta.state.read()) {
             return Verdict::Ended;
         }
         let due = term.commit_a_second_ago(now).unwrap_or_default();
@@ -205,7 +204,6 @@ impl Grantor {
         }
         let count = term.count(renewal.node, renewal.epoch, now);
         count.renew(now, self.lease);
-        count.applied = count.applied.max(renewal.applied);
         count.reaches.clone_from(&renewal.reaches);
         let is_ending = count.is_ending;
         let anew = !self.leased_nodes(term).contains(&renewal.node);
@@ -233,7 +231,7 @@ impl Grantor {
     }
 
     /// Returns the log index up to which all nodes that may hold a lease have applied meta.
-    fn applied_by_all(&self, term: &Term) -> u64 {
+    fn applied_by_leased(&self, term: &Term) -> u64 {
         let applied = |node: &NodeId| term.nodes.get(node).map_or(0, |count| count.applied);
         self.leased_nodes(term).iter().map(applied).min().unwrap_or(u64::MAX)
     }
@@ -298,6 +296,34 @@ impl Term {
         count
     }
 
+    /// Records how far a node has applied meta. Returns `false` if its epoch is over, or if it is not a member.
+    fn note_applied(&mut self, renewal: &Renewal, meta: &MetaState) -> bool {
+        let member = meta.member(renewal.node).filter(|member| !member.removed);
+        let is_current = member.and_then(Member::open_epoch) == Some(renewal.epoch);
+        if is_current {
+            let count = self.count(renewal.node, renewal.epoch, clock::now());
+            count.applied = count.applied.max(renewal.applied);
+        }
+        is_current
+    }
+
+    /// Returns the log index up to which all members with an open epoch have applied meta in that epoch.
+    ///
+    /// Routes up to it are confirmed without a ReadIndex round. It does not matter which of these nodes a later leader has leased,
+    /// and an epoch that begins after the index is not used before its node has applied its beginning.
+    fn applied_in_open_epochs(&self, meta: &MetaState) -> u64 {
+        let applied = |(node, member): (NodeId, &Member)| {
+            let epoch = member.open_epoch()?;
+            Some(self.nodes.get(&node).filter(|count| count.epoch == Some(epoch)).map_or(0, |count| count.applied))
+        };
+        meta.present_members().filter_map(applied).min().unwrap_or(u64::MAX)
+    }
+
+    /// Removes the `AwaitRoute` requests up to a log index, and returns their answers.
+    fn take_waiting(&mut self, applied: u64) -> Vec<oneshot::Sender<()>> {
+        self.waiting.extract_if(.., |(index, _)| *index <= applied).map(|(_, answer)| answer).collect()
+    }
+
     /// Returns whether each of two nodes hears the other, by their last renewals.
     fn hear_each_other(&self, one: NodeId, other: NodeId) -> bool {
         let hears = |node, heard| self.nodes.get(&node).is_some_and(|count| count.reaches.contains(&heard));
@@ -353,7 +379,7 @@ mod tests {
         assert_eq!((0..20).filter(is_due).collect::<Vec<_>>(), [10, 11, 15, 19]);
     }
 
-    /// It hears more nodes than they do.
+    /// Such a node hears more nodes than the others do, so the number of heard nodes would favour it.
     #[test]
     fn a_node_that_no_other_can_call_is_the_one_to_refuse() {
         let (mut term, [deaf, one, other]) = (Term::new(1), [1, 2, 3].map(NodeId::new));
@@ -361,6 +387,31 @@ mod tests {
             term.nodes.insert(node, Count { reaches, ..Count::default() });
         }
         assert!([one, other].into_iter().all(|sound| term.yields_to(deaf, sound) && !term.yields_to(sound, deaf)));
+    }
+
+    #[test]
+    fn a_route_needs_no_round_only_if_every_open_epoch_has_applied_it() {
+        let (mut term, mut meta, [one, other]) = (Term::new(1), MetaState::default(), [1, 2].map(NodeId::new));
+        let mut rows = BTreeMap::new();
+        let mut apply = |command| {
+            meta.apply(1, command, &mut rows);
+            MetaState::restore(rows.clone()).unwrap()
+        };
+        let members = [(one, 0), (other, 1)].map(|(node, ordinal)| (node, covey_types::Ordinal::new(ordinal))).into();
+        apply(Command::Form { cluster: "c".into(), shards: 1, members });
+        apply(Command::NodeUp { node: one, incarnation: 1, former: None });
+        let both = apply(Command::NodeUp { node: other, incarnation: 1, former: None });
+        let restarted = apply(Command::NodeUp { node: other, incarnation: 2, former: None });
+        let renewal = |node, applied| {
+            let epoch = both.member(node).and_then(Member::open_epoch).unwrap();
+            Renewal { node, epoch, sequence: None, applied, reaches: Vec::new() }
+        };
+        assert!(term.note_applied(&renewal(one, 9), &both));
+        assert_eq!(term.applied_in_open_epochs(&both), 0, "another leader may have leased the silent node");
+        assert!(term.note_applied(&renewal(other, 7), &both));
+        assert_eq!(term.applied_in_open_epochs(&both), 7);
+        assert!(!term.note_applied(&renewal(other, 9), &restarted));
+        assert_eq!(term.applied_in_open_epochs(&restarted), 0, "the next process may have applied less");
     }
 
     #[test]

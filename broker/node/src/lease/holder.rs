@@ -159,7 +159,7 @@ impl<S: HolderContext> Holder<S> {
                 () = self.shutdown.cancelled() => return true,
                 _ = tick.tick() => self.ask(epoch, &mut progress, &asking),
                 () = self.lease.nudge.notified() => self.ask(epoch, &mut progress, &asking),
-                Ok(()) = applied.changed(), if asking.len() < 2 => self.ask(epoch, &mut progress, &asking),
+                Ok(()) = applied.changed(), if asking.len() < 2 => self.on_applied(epoch, &mut progress, &asking),
                 Some(grant) = asking.next() => {
                     trace!(?grant, "renewal answered");
                     match grant.map_or(Next::Renew, |grant| self.on_grant(grant, &mut progress)) {
@@ -180,6 +180,13 @@ impl<S: HolderContext> Holder<S> {
         }
     }
 
+    /// Tells the meta leader of an applied entry. If renewals have failed, the entry may be the first one of a new leader, which
+    /// is asked for a lease at once.
+    fn on_applied(&self, epoch: NodeEpoch, progress: &mut Progress, asking: &Asking) {
+        let is_fresh = self.lease.state.borrow().until > Some(clock::now() + self.duration * 2 / 3);
+        if is_fresh { asking.push(self.send(epoch, None)) } else { self.ask(epoch, progress, asking) }
+    }
+
     /// Sends a renewal, unless too many are unanswered.
     fn ask(&self, epoch: NodeEpoch, progress: &mut Progress, asking: &Asking) {
         // Bounds the renewals to a leader that does not answer.
@@ -191,18 +198,20 @@ impl<S: HolderContext> Holder<S> {
         while progress.sent.len() > 64 {
             progress.sent.pop_first();
         }
-        asking.push(self.context.renew(Renewal {
-            node: self.node,
-            epoch,
-            sequence: progress.sequence,
-            applied: *self.raft.applied(GroupId::META).borrow(),
-            reaches: self.context.reaches(),
-        }));
+        asking.push(self.send(epoch, Some(progress.sequence)));
+    }
+
+    /// Tells the meta leader how far this node has applied meta, for which SUBACKs wait. With a `sequence` it asks for a lease.
+    fn send(&self, epoch: NodeEpoch, sequence: Option<u64>) -> BoxFuture<'static, Option<Grant>> {
+        let applied = *self.raft.applied(GroupId::META).borrow();
+        self.context.renew(Renewal { node: self.node, epoch, sequence, applied, reaches: self.context.reaches() })
     }
 
     /// Extends the lease that is in use or in preparation, or begins a new one.
     fn on_grant(&self, grant: Grant, progress: &mut Progress) -> Next {
-        let Some(sent) = progress.sent.remove(&grant.sequence) else { return Next::Renew };
+        let Some(sent) = grant.sequence.and_then(|sequence| progress.sent.remove(&sequence)) else {
+            return Next::Renew;
+        };
         let (commit, leased, anew) = match grant.verdict {
             Verdict::Granted { commit, leased, anew } => (commit, leased, anew),
             Verdict::Refused => return Next::Renew,

@@ -4,6 +4,8 @@
 //! holder (every node)  --Renewal--> grantor (every node; answers while the node leads meta)
 //!        <--Grant-----                 every grant is sent after a ReadIndex round that began after it was decided
 //! ```
+//!
+//! A node also tells the grantor at once when it has applied an entry of meta. That asks for no lease and needs no round.
 
 mod grantor;
 mod holder;

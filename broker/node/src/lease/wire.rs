@@ -4,15 +4,17 @@
 use covey_types::{NodeEpoch, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// From a node to the meta leader: asks for a lease.
+/// From a node to the meta leader: asks for a lease, and tells how far the node has applied meta.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Renewal {
     /// The node.
     pub node: NodeId,
     /// Its epoch.
     pub epoch: NodeEpoch,
-    /// Number of the renewal. The node remembers when it sent it and counts the lease from then.
-    pub sequence: u64,
+    /// Number of the renewal. The node remembers when it sent it and counts the lease from then. `None` asks for no
+    /// lease: the node only tells `applied`, and is refused at once.
+    #[serde(with = "covey_types::zero_is_none")]
+    pub sequence: Option<u64>,
     /// Log index up to which the node has applied meta.
     pub applied: u64,
     /// Members that the node has heard within half a lease.
@@ -23,7 +25,8 @@ pub(crate) struct Renewal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Grant {
     /// Number of the renewal.
-    pub sequence: u64,
+    #[serde(with = "covey_types::zero_is_none")]
+    pub sequence: Option<u64>,
     /// The decision.
     pub verdict: Verdict,
 }
