@@ -163,7 +163,8 @@ pub enum Operation {
     Withdraw { client: Box<str>, holder: Holder },
     /// Does nothing itself. Its entry, like every other, continues the work for which one entry was not enough.
     ///
-    /// Proposed by the leader while [`ShardState::needs_sweep`](super::ShardState::needs_sweep). Outcome: [`Outcome::Done`].
+    /// Proposed by the leader while [`ShardState::needs_sweep`](super::ShardState::needs_sweep), and to commit the time of an
+    /// idle shard. Outcome: [`Outcome::Done`].
     Sweep,
     /// From this entry on, new subscriptions and shares are refused if those of the shard would be charged more bytes.
     ///

@@ -51,6 +51,8 @@ pub(super) struct Batch {
     queue: VecDeque<(Operation, Waiter, usize)>,
     /// Bytes of the queue.
     bytes: usize,
+    /// Whether the queue has an operation that was not deferred.
+    is_due: bool,
     /// Entries in flight, oldest first.
     in_flight: FuturesOrdered<BoxFuture<'static, Completed>>,
     /// Times at which the entries in flight were proposed, oldest first.
@@ -65,6 +67,7 @@ impl Batch {
         Self {
             queue: VecDeque::new(),
             bytes: 0,
+            is_due: false,
             in_flight: FuturesOrdered::new(),
             proposed: VecDeque::new(),
             began: (time, clock::now()),
@@ -77,9 +80,25 @@ impl Batch {
         time + u64::try_from(clock::now().saturating_sub(since).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether no operation waits to be proposed.
-    pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
+    /// Returns whether another entry is proposed as soon as the pipeline allows.
+    pub(super) fn is_due(&self) -> bool {
+        self.is_due
+    }
+
+    /// Queues an operation that is not urgent. It is proposed with the next other one, or after [`flush`](Self::flush).
+    pub(super) fn defer(&mut self, operation: Operation, waiter: Waiter) {
+        let was_due = self.is_due;
+        self.push(operation, waiter);
+        self.is_due = was_due || self.is_full();
+    }
+
+    /// Makes the deferred operations due.
+    pub(super) fn flush(&mut self) {
+        self.is_due = !self.queue.is_empty();
+    }
+
+    fn is_full(&self) -> bool {
+        self.queue.len() >= MAX_OPERATIONS || self.bytes >= MAX_BYTES
     }
 
     /// Queues an operation. It is proposed by the next [`propose`](Self::propose).
@@ -90,14 +109,14 @@ impl Batch {
     /// Queues an operation whose outcome has about this many bytes. Every replica holds the outcomes of an entry at once.
     pub(super) fn push_with_outcome(&mut self, operation: Operation, waiter: Waiter, outcome_bytes: usize) {
         let bytes = size(&operation) + outcome_bytes;
-        self.bytes += bytes;
+        (self.bytes, self.is_due) = (self.bytes + bytes, true);
         self.queue.push_back((operation, waiter, bytes));
     }
 
     /// Queues an operation before those that wait.
     pub(super) fn push_first(&mut self, operation: Operation, waiter: Waiter) {
         let bytes = size(&operation);
-        self.bytes += bytes;
+        (self.bytes, self.is_due) = (self.bytes + bytes, true);
         self.queue.push_front((operation, waiter, bytes));
     }
 
@@ -110,9 +129,8 @@ impl Batch {
 
     /// Proposes entries from the queue, as far as the pipeline allows.
     pub(super) fn propose(&mut self, raft: &RaftGroups, group: GroupId) {
-        while !self.queue.is_empty() {
-            let full = self.queue.len() >= MAX_OPERATIONS || self.bytes >= MAX_BYTES;
-            if self.in_flight.len() >= if full { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM } {
+        while self.is_due {
+            if self.in_flight.len() >= if self.is_full() { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM } {
                 return;
             }
             let (operations, waiters) = self.take_entry();
@@ -139,6 +157,7 @@ impl Batch {
             waiters.push(waiter);
         }
         self.bytes -= bytes;
+        self.flush();
         (operations, waiters)
     }
 
@@ -168,6 +187,26 @@ fn size(operation: &Operation) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deferred_operations_keep_their_place_and_wait_for_another_one_a_flush_or_a_full_entry() {
+        let (mut batch, done) = (Batch::new(0), Operation::WillDone { will: 1 });
+        batch.defer(done.clone(), Waiter::None);
+        assert!(!batch.is_due());
+        batch.push(Operation::Sweep, Waiter::None);
+        batch.defer(done.clone(), Waiter::None);
+        assert!(batch.is_due());
+        assert_eq!(batch.take_entry().0, [done.clone(), Operation::Sweep, done.clone()]);
+        batch.flush();
+        assert!(!batch.is_due(), "there is nothing to flush");
+        (1..MAX_OPERATIONS).for_each(|_| batch.defer(done.clone(), Waiter::None));
+        assert!(!batch.is_due());
+        batch.defer(done.clone(), Waiter::None);
+        assert!(batch.is_due() && batch.take_entry().0.len() == MAX_OPERATIONS);
+        batch.defer(done, Waiter::None);
+        batch.flush();
+        assert!(batch.is_due());
+    }
 
     #[test]
     fn an_entry_is_bounded_by_the_bytes_of_its_operations_and_of_their_outcomes() {

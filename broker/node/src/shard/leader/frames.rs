@@ -4,7 +4,7 @@ use std::mem::take;
 
 use bytes::Bytes;
 use covey_codec::topic::{is_shared, split_shared};
-use covey_core::shard::{Claim, Enqueue, Operation, Publication, Qos0Receivers, Session, WantRetained};
+use covey_core::shard::{Claim, End, Enqueue, Operation, Publication, Qos0Receivers, Session, WantRetained};
 use covey_types::{NodeEpoch, NodeId, OwnerEpoch};
 
 use super::batch::Waiter;
@@ -27,12 +27,8 @@ impl Leader {
             }
             ToShard::Open(held) => self.open(term, link, held),
             ToShard::Call { id, operation: Operation::Claim(claim) } => self.on_claim(term, link, id, claim),
-            ToShard::Call { id, operation } => {
-                if let Operation::End(end) = &operation {
-                    term.deliveries.stop(&end.client, end.owner, &self.replica.state.lock());
-                }
-                on_call(term, link, id, operation);
-            }
+            ToShard::Call { id, operation: Operation::End(end) } => self.on_end(term, link, id, end),
+            ToShard::Call { id, operation } => on_call(term, link, id, operation),
             ToShard::Enqueue(enqueue) => on_enqueue(term, link, enqueue),
             ToShard::Publish(enqueue) => {
                 let Publication { topic, publisher, retain, expiry, body, .. } = &enqueue.publication;
@@ -117,6 +113,23 @@ impl Leader {
         term.batch.push_with_outcome(Operation::Claim(claim), waiter, filter_bytes);
     }
 
+    /// Queues the end of a connection. That of a transient session without a will is not worth a commit of its own: it only frees
+    /// the client id, and a later claim follows it in the log.
+    fn on_end(&self, term: &mut Term, link: LinkId, id: u64, end: End) {
+        let is_unobserved = {
+            let state = self.replica.state.lock();
+            term.deliveries.stop(&end.client, end.owner, &state);
+            let profile = state.session_of(&end.client).map(|(_, session)| &session.profile);
+            profile.is_some_and(|profile| profile.owner == end.owner && !profile.durable && profile.will.is_none())
+        };
+        if is_unobserved {
+            return term.batch.defer(Operation::End(end), Waiter::Call { link, id });
+        }
+        // Only a connection that holds its session can acknowledge.
+        flush_acknowledgements(term);
+        term.batch.push(Operation::End(end), Waiter::Call { link, id });
+    }
+
     /// Notes acknowledgements, which are committed later, and continues the deliveries.
     fn on_acknowledge(&self, term: &mut Term, Acknowledgement { client, owner, sequences }: Acknowledgement) {
         let output = {
@@ -193,8 +206,6 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             term.readings.have_unsubscribed.insert(*owner);
             term.readings.end(client, *owner, filters);
         }
-        // Only a connection that holds its session can acknowledge.
-        Operation::End(_) => flush_acknowledgements(term),
         _ => {}
     }
     let waiter = match &operation {

@@ -211,7 +211,7 @@ impl Leader {
             term.resume_at = Some(tokio::time::Instant::now() + RESUME_DELAY);
         }
         let is_due = |since: tokio::time::Instant| since.elapsed() >= ACK_COALESCE_DELAY;
-        if !term.batch.is_empty() && term.acknowledged_since.is_some_and(is_due) {
+        if term.batch.is_due() && term.acknowledged_since.is_some_and(is_due) {
             flush_acknowledgements(term);
         }
         self.update_level(term);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_core::shard::Operation;
+use covey_core::shard::{Operation, ShardState};
 use tracing::warn;
 
 use super::batch::Waiter;
@@ -15,10 +15,26 @@ use crate::shard::link::LinkId;
 const ENTRY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most bytes of the exactly-once keys of wills, and of those of QoS 2 publishers: about 50,000 each.
 const MAX_KEY_BYTES: u64 = 16 << 20;
+/// Milliseconds after which an idle shard commits its time while a will is delayed.
+const WILL_TIME_STEP: u64 = 2_000;
+/// The same while only sessions or messages can expire.
+const EXPIRY_TIME_STEP: u64 = 60_000;
+
+/// Returns whether the shard time `now` is to be committed. A new leader continues with the time of the last entry, so timers
+/// would otherwise be late by all the time for which the shard was idle.
+fn is_time_due(state: &ShardState, now: u64) -> bool {
+    let idle = now.saturating_sub(state.time());
+    let offline = || state.sessions().map(|(_, session)| &session.profile).filter(|profile| profile.holder.is_none());
+    if idle >= EXPIRY_TIME_STEP {
+        return state.index_bytes() > 0 || offline().next().is_some();
+    }
+    idle >= WILL_TIME_STEP && offline().any(|profile| profile.will.is_some())
+}
 
 impl Leader {
     /// Proposes the end of expired sessions and the wills that are due; again each second until applied, which is
-    /// idempotent. Continues the search for expired messages, and bounds the exactly-once keys.
+    /// idempotent. Continues the search for expired messages, bounds the exactly-once keys, commits the time of an idle shard,
+    /// and flushes deferred operations.
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
         term.limits.held = self.held_shards();
@@ -41,11 +57,15 @@ impl Leader {
                 term.batch.push(operation, Waiter::None);
             }
         }
+        if term.format_level >= FormatLevel::BOUNDED_ENTRIES && !term.batch.is_due() && is_time_due(&state, now) {
+            term.batch.push(Operation::Sweep, Waiter::None);
+        }
         self.watch_readings(term, &state);
         self.watch_memory(term, &state);
         drop(state);
         self.publish_wills(term);
         self.continue_sweep(term);
+        term.batch.flush();
     }
 
     /// Gives the shard the format level of the cluster, before the operations that wait.
@@ -60,7 +80,7 @@ impl Leader {
 
     /// Makes sure that another entry follows while the shard has work left from earlier ones.
     pub(super) fn continue_sweep(&self, term: &mut Term) {
-        if term.batch.is_empty() && self.replica.state.lock().needs_sweep() {
+        if !term.batch.is_due() && self.replica.state.lock().needs_sweep() {
             term.batch.push(Operation::Sweep, Waiter::None);
         }
     }
