@@ -168,7 +168,10 @@ impl NodeSessions {
             context.registry.evict(&local, Close::Fenced);
         }
         let window = request.receive_maximum;
-        context.shard_client_of(&client).hold(HeldSession { client, owner: claimed.owner, window });
+        if !context.shard_client_of(&client).hold(HeldSession { client, owner: claimed.owner, window }) {
+            // The registry does not know the later connection if that was taken over as well.
+            context.registry.evict(&local, Close::TakenOver);
+        }
         context.open_shares(&local);
         Connected {
             session_present: claimed.present,

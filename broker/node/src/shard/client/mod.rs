@@ -209,15 +209,17 @@ impl ShardClient {
         self.state.lock().send(|| acknowledgement.into());
     }
 
-    /// Registers a session that a connection of this node holds; every leader is told.
-    pub(crate) fn hold(&self, held: HeldSession) {
+    /// Registers a session that a connection of this node holds; every leader is told. Returns `false` if a later connection
+    /// has taken the session over.
+    pub(crate) fn hold(&self, held: HeldSession) -> bool {
         let mut state = self.state.lock();
         // Calls may come in another order than the claims were committed: the newest owner stays.
         if state.held.get(&held.client).is_some_and(|known| known.owner > held.owner) {
-            return;
+            return false;
         }
         state.send(|| ToShard::Open(held.clone()));
         state.held.insert(held.client.clone(), held);
+        true
     }
 
     /// Unregisters a session, unless a newer owner was registered since.
