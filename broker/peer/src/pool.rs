@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::client::{self, ConnectError, Dial, Place};
 use super::tls::Tls;
@@ -241,8 +241,14 @@ impl Inner {
                 Ok(ready)
             }
             Err(error) => {
-                debug!(ordinal = ordinal.get(), ?purpose, %error, "failed to connect to a peer");
-                pause.length = (pause.length * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+                let former = pause.length;
+                pause.length = (former * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+                // Once for each outage, when it has lasted for about a second.
+                if former < PAUSE_MAX && pause.length == PAUSE_MAX {
+                    warn!(ordinal = ordinal.get(), ?purpose, %error, "failed to connect to a peer; still trying");
+                } else {
+                    debug!(ordinal = ordinal.get(), ?purpose, %error, "failed to connect to a peer");
+                }
                 pause.until = Some(Instant::now() + pause.length);
                 Err(error)
             }
