@@ -114,11 +114,12 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let raft = RaftGroups::start(covey_raft::Options {
             node: id,
             dir,
+            machines: machines(&states, log.clone()),
             log,
             timing: config.raft.clone(),
             tuning,
+            storage: config.storage.clone(),
             channels: channels.clone(),
-            machines: machines(&states),
             fatal: fatal.clone(),
             supervisor: supervisor.clone(),
             shutdown: shutdown.clone(),
@@ -155,9 +156,9 @@ fn applied_states(config: &Config) -> (States, Vec<mpsc::UnboundedSender<Inbound
 }
 
 /// Returns the state machine of each group.
-fn machines(states: &States) -> Vec<(GroupId, Box<dyn StateMachine>)> {
+fn machines(states: &States, log: Log) -> Vec<(GroupId, Box<dyn StateMachine>)> {
     let mut machines: Vec<(GroupId, Box<dyn StateMachine>)> = vec![
-        (GroupId::META, Box::new(MetaMachine(states.meta.clone()))),
+        (GroupId::META, Box::new(MetaMachine::new(states.meta.clone(), move || log.write_postponed()))),
         (GroupId::RETAINED, Box::new(RetainedMachine(states.retained.clone()))),
     ];
     for (number, state) in (0..).zip(&states.shards) {

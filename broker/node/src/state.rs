@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,6 +53,8 @@ pub(super) struct ShardReplica {
     pub state: Mutex<shard::ShardState>,
     /// Bytes of the index of its queues, for readers that must not wait for the state.
     index_bytes: AtomicU64,
+    /// Whether the shard's leader on this node has a term. Otherwise effects are dropped here, which saves a wake-up for each entry.
+    is_led: AtomicBool,
     /// To the shard's leader: effects of entries whose rows can be read.
     effects: mpsc::UnboundedSender<Vec<Effect>>,
 }
@@ -61,7 +63,13 @@ impl ShardReplica {
     /// Returns an empty shard and the receiver of its effects.
     pub(super) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Vec<Effect>>) {
         let (effects, receiver) = mpsc::unbounded_channel();
-        (Arc::new(Self { state: Mutex::default(), index_bytes: AtomicU64::new(0), effects }), receiver)
+        let (state, index_bytes, is_led) = Default::default();
+        (Arc::new(Self { state, index_bytes, is_led, effects }), receiver)
+    }
+
+    /// Turns effects on or off. A leader that turns them on and then reads the state gets the effects of all later entries.
+    pub(super) fn set_led(&self, is_led: bool) {
+        self.is_led.store(is_led, Ordering::Relaxed);
     }
 
     /// Returns the bytes of memory that the index of the shard's queues is charged.
@@ -87,7 +95,8 @@ impl StateMachine for ShardMachine {
             self.0.index_bytes.store(state.index_bytes(), Ordering::Relaxed);
             state.take_effects()
         };
-        if !effects.is_empty() {
+        // The lock of the state orders this after `set_led`.
+        if !effects.is_empty() && self.0.is_led.load(Ordering::Relaxed) {
             tell(&self.0.effects, effects);
         }
     }
@@ -118,7 +127,7 @@ impl StateMachine for ShardMachine {
 pub(super) struct MetaReplica {
     /// The state machine.
     pub state: RwLock<meta::MetaState>,
-    /// Incremented after each entry.
+    /// Incremented when members or epochs may have changed.
     version: watch::Sender<u64>,
 }
 
@@ -138,29 +147,46 @@ impl MetaReplica {
         Roster::of(&self.state.read())
     }
 
-    /// Returns a receiver that is notified after every applied entry.
+    /// Returns a receiver that is notified when members or epochs may have changed. Routes do not count.
     pub(super) fn changes(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
 }
 
 /// Applies entries to [`MetaReplica`].
-#[derive(Debug)]
-pub(super) struct MetaMachine(pub Arc<MetaReplica>);
+pub(super) struct MetaMachine {
+    replica: Arc<MetaReplica>,
+    /// Has the log write how far it is committed.
+    write_committed: Box<dyn Fn() + Send>,
+    /// Whether members or epochs may have changed since the last notification.
+    has_changed: bool,
+}
+
+impl MetaMachine {
+    pub(super) fn new(replica: Arc<MetaReplica>, write_committed: impl Fn() + Send + 'static) -> Self {
+        Self { replica, write_committed: Box::new(write_committed), has_changed: false }
+    }
+}
 
 impl StateMachine for MetaMachine {
     fn apply(&mut self, index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
         let command = meta::Command::decode(command).map_err(unreadable)?;
-        Ok(self.0.state.write().apply(index, command, &mut RowsAdapter(rows)).encode())
+        self.has_changed |= !matches!(command, meta::Command::Routes { .. } | meta::Command::FenceShard { .. });
+        Ok(self.replica.state.write().apply(index, command, &mut RowsAdapter(rows)).encode())
     }
 
     fn on_readable(&mut self) {
-        self.0.version.send_modify(|version| *version += 1);
+        if std::mem::take(&mut self.has_changed) {
+            // A node that starts looks up the members before any leader has told it which entries are committed.
+            (self.write_committed)();
+            self.replica.version.send_modify(|version| *version += 1);
+        }
     }
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         let state = meta::MetaState::restore(collect(rows)?).map_err(unreadable)?;
-        *self.0.state.write() = state;
+        *self.replica.state.write() = state;
+        self.has_changed = true;
         self.on_readable();
         Ok(())
     }
@@ -257,7 +283,7 @@ mod tests {
     fn an_entry_that_cannot_be_read_is_an_error_and_changes_nothing() {
         let machines: [Box<dyn StateMachine>; 3] = [
             Box::new(ShardMachine(ShardReplica::new().0)),
-            Box::new(MetaMachine(MetaReplica::new())),
+            Box::new(MetaMachine::new(MetaReplica::new(), || ())),
             Box::new(RetainedMachine(RetainedReplica::new(1 << 20))),
         ];
         for mut machine in machines {

@@ -53,7 +53,12 @@ impl Heard {
 
     /// Returns whether the leader was heard within its lease.
     pub(super) fn is_recent(&self) -> bool {
-        self.last.lock().is_some_and(|last| last.elapsed() < self.lease)
+        self.is_within(self.lease)
+    }
+
+    /// Returns whether the leader was heard within this time.
+    pub(super) fn is_within(&self, time: Duration) -> bool {
+        self.last.lock().is_some_and(|last| last.elapsed() < time)
     }
 }
 

@@ -21,6 +21,7 @@ use super::log_store::LogStore;
 use super::network::client::Factory;
 use super::network::rate::Rate;
 use super::raft::{Answer, Command, Raft, Written};
+use super::retention::Marks;
 use super::state_store::GroupStore;
 use super::types::{Fatal, Leadership, ProposeError, ReadError, Response, StartError, StateMachine};
 use covey_contract::config::Raft as Timing;
@@ -47,6 +48,8 @@ pub(super) struct Group {
     pub(super) resigned: watch::Sender<Option<u64>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
+    /// Shared with the streams to other replicas.
+    pub(super) marks: Arc<Marks>,
     /// Whether it gives a read index.
     serves_reads: bool,
     /// Queue of the task that proposes commands, in the order of submission.
@@ -102,9 +105,11 @@ pub(super) fn config(timing: &Timing) -> Result<Arc<openraft::Config>, StartErro
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: "covey".to_owned(),
-        heartbeat_interval: millis(timing.heartbeat),
+        // The module `heartbeats` sets the pace. This is the time that openraft waits for the answer to a heartbeat, and so the
+        // longest round trip at which a leader is confirmed. Its checks allow little more.
+        heartbeat_interval: millis(timing.election_min * 2 / 3),
         // A follower that has just acknowledged entries needs no heartbeat.
-        heartbeat_min_interval: Some(millis(timing.heartbeat / 2)),
+        heartbeat_min_interval: Some(millis((timing.heartbeat / 2).min(timing.election_min / 6))),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),
@@ -137,8 +142,8 @@ impl Group {
         let (fatal, serves_reads) = (Arc::clone(&parts.context.fatal), machine.serves_reads());
         let opened = Driver::open(id, machine, Arc::clone(&store), &log, fatal);
         let (driver, progress) = opened.map_err(|error| failed(chain(&error)))?;
-        let factory =
-            Factory { context: Arc::clone(&parts.context), group: id, rate: Arc::clone(&parts.rate), serves_reads };
+        let (context, rate, marks) = (Arc::clone(&parts.context), Arc::clone(&parts.rate), Arc::default());
+        let factory = Factory { context, group: id, rate, marks: Arc::clone(&marks), serves_reads };
         // Before this returns, openraft applies the log again: from the position of the state store up to the last
         // entry that was known to be committed.
         let raft = Raft::new(parts.context.node, Arc::clone(&parts.config), factory, log, driver);
@@ -162,7 +167,7 @@ impl Group {
         };
         parts.tracker.spawn(supervisor.clone().ending("leadership", never, watcher.run()));
         let heard = Arc::new(Heard::new(election_max));
-        Ok(Self { id, raft, store, progress, leadership, resigned, heard, serves_reads, proposals })
+        Ok(Self { id, raft, store, progress, leadership, resigned, heard, marks, serves_reads, proposals })
     }
 
     /// Queues a command at once; the future resolves to its result.

@@ -19,12 +19,14 @@ mod failover;
 #[cfg(test)]
 mod format;
 mod group;
+mod heartbeats;
 mod leadership;
 mod log_store;
 mod membership;
 mod network;
 mod raft;
 mod recovery;
+mod retention;
 mod rows;
 mod serve;
 mod snapshot;
@@ -43,7 +45,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey_contract::config::Raft as Timing;
+use covey_contract::config::{Raft as Timing, Storage};
 use covey_log::segment::Log;
 use covey_supervise::Supervisor;
 use covey_types::{GroupId, NodeId};
@@ -56,6 +58,7 @@ use tokio_util::task::TaskTracker;
 use group::{Group, GroupParts, NodeContext};
 use log_store::LogStore;
 use network::rate::Rate;
+use retention::Volume;
 use state_store::StateStore;
 
 pub use network::MAX_MESSAGE;
@@ -82,6 +85,8 @@ pub struct Options {
     pub timing: Timing,
     /// Thresholds of checkpoints and of the log.
     pub tuning: Tuning,
+    /// The reserve of the volume. The log does not grow into it for the sake of a replica that catches up.
+    pub storage: Storage,
     /// Connections to the other nodes.
     pub channels: Arc<dyn Channels>,
     /// The groups of this node, each with its state machine.
@@ -136,7 +141,8 @@ impl RaftGroups {
     /// started.
     pub fn start(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            let Options { node, dir, log, timing, tuning, channels, machines, fatal, supervisor, shutdown } = options;
+            let Options { node, dir, log, timing, tuning, storage, channels, machines, fatal, supervisor, shutdown } =
+                options;
             let stop = shutdown.child_token();
             let shared = NodeContext { node, channels, fatal, stop: stop.clone(), stopping: AtomicBool::new(false) };
             let shared = Arc::new(shared);
@@ -162,7 +168,10 @@ impl RaftGroups {
                 groups.insert(id, group);
             }
             upgrade::remove_leftovers(&dir).map_err(failed)?;
-            let upkeep = upkeep::run(groups.values().cloned().collect(), log, tuning.clone(), Arc::clone(&shared));
+            let all: Vec<Arc<Group>> = groups.values().cloned().collect();
+            let heartbeats = heartbeats::run(all.clone(), timing.heartbeat, Arc::clone(&shared));
+            tracker.spawn(supervisor.clone().lasting("heartbeats", stop.clone(), heartbeats));
+            let upkeep = upkeep::run(all, Volume { log, dir, storage }, tuning.clone(), Arc::clone(&shared));
             tracker.spawn(supervisor.lasting("log upkeep", stop, upkeep));
             let closed = tokio::sync::Mutex::new(closed);
             let inner = Inner { shared, timing, tuning, groups: RwLock::new(groups), tracker, closed };

@@ -7,13 +7,14 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 
 use bytes::Bytes;
 use covey_log::segment::{self, Log, Record};
 use covey_types::GroupId;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
+use tokio::task::spawn_blocking;
 
 use super::raft::{DecodeError, Entry, LogId, Types, Vote, decode, decode_entry, encode, encode_entry};
 
@@ -40,17 +41,14 @@ impl LogStore {
         self.view.purged().map(|(_, id)| decode(&id)).transpose()
     }
 
-    fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        let mut bytes = 0_usize;
-        for (_, raw) in self.view.read(start..end) {
-            bytes = bytes.saturating_add(raw.len());
-            if bytes > max_bytes && !entries.is_empty() {
-                break;
-            }
-            entries.push(decode_entry(&raw)?);
-        }
-        Ok(entries)
+    async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let encoded = if let Some(cached) = self.view.read_cached(range.clone(), max_bytes) {
+            cached
+        } else {
+            let view = self.view.clone();
+            spawn_blocking(move || view.read(range, max_bytes)).await??
+        };
+        encoded.iter().map(|(_, entry)| Ok(decode_entry(entry)?)).collect()
     }
 
     /// Submits a record without waiting for its fsync.
@@ -75,7 +73,7 @@ impl RaftLogReader<Types> for LogStore {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(start, end, usize::MAX)
+        self.read(start..end, usize::MAX).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -83,7 +81,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, REQUEST_BYTES)
+        self.read(start..end, REQUEST_BYTES).await
     }
 }
 
@@ -94,7 +92,7 @@ impl RaftLogStorage<Types> for LogStore {
         let summary = self.view.summary();
         let purged: Option<LogId> = summary.purged.map(|(_, id)| decode(&id)).transpose()?;
         let last = match summary.last_index {
-            Some(last) => self.read(last, last.saturating_add(1), usize::MAX)?.pop().map(|entry| entry.log_id),
+            Some(last) => self.read(last..last.saturating_add(1), 0).await?.pop().map(|entry| entry.log_id),
             None => None,
         };
         Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
@@ -112,10 +110,6 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
             self.submit_unwaited(Record::Committed { group: self.group, data: encode(&committed)? });
-            // A node that starts looks up its members in meta before any leader has told it which entries are committed.
-            if self.group == GroupId::META.get() {
-                self.log.write_postponed();
-            }
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ impl RaftGroups {
         self.group(group_id(group)).ok_or_else(|| Status::not_found("the group does not run on this node"))
     }
 
-    /// Handles gRPC `Raft`: votes, heartbeats and leadership transfers. The caller has authenticated the peer as a
+    /// Handles gRPC `Raft`: votes, leadership transfers, and heartbeats of earlier versions. The caller has authenticated the peer as a
     /// member.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl RaftGroups {
         })
     }
 
-    /// Handles gRPC `Append`: log entries of one group, answered in order. The stream of replies ends with a status
+    /// Handles gRPC `Append`: log entries or heartbeats of one group, answered in order. The stream of replies ends with a status
     /// for another node id, an unknown group or a malformed first request, and if the engine has stopped.
     pub fn serve_append(
         &self,

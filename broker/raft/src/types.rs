@@ -301,7 +301,7 @@ pub struct Tuning {
     pub checkpoint_bytes: u64,
     /// Interval at which a group that has applied anything writes a checkpoint.
     pub checkpoint_every: Duration,
-    /// Bytes of the node's log beyond which entries are purged although a replica lacks them.
+    /// Bytes of the node's log beyond which entries are purged although an absent replica lacks them.
     pub max_log_behind: u64,
     /// Interval at which logs are purged and tables are compacted.
     pub check_every: Duration,
@@ -309,6 +309,9 @@ pub struct Tuning {
     pub snapshot_rate: Option<u64>,
     /// Time that [`set_voters`](super::RaftGroups::set_voters) waits for a new voter to catch up.
     pub catch_up: Duration,
+    /// Time for which leaders stay where they are before the node spreads them. The default is the window of the alert
+    /// `MqttRaftLeaderFlapping`, so that this change does not add to those of a rollout.
+    pub balance_after: Duration,
 }
 
 impl Default for Tuning {
@@ -320,6 +323,7 @@ impl Default for Tuning {
             check_every: Duration::from_secs(1),
             snapshot_rate: Some(64 << 20),
             catch_up: Duration::from_mins(10),
+            balance_after: Duration::from_mins(15),
         }
     }
 }

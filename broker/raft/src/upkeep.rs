@@ -1,11 +1,10 @@
 //! Upkeep of state and log: checkpoints that are due by time, purging of the log, and compaction.
 //!
-//! The log is purged up to the last checkpoint, except that a leader keeps what another replica lacks. It keeps that for at most
-//! [`Tuning::max_log_behind`] bytes of log; a replica that is further behind gets a snapshot.
+//! The log is purged up to the last checkpoint, except for what [`retention`](super::retention) keeps for other replicas.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use covey_log::segment::Log;
 use futures::future::join_all;
 use openraft::errors::Fatal;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -13,13 +12,14 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use super::driver::blocking;
 use super::group::{Group, NodeContext};
 use super::raft::Types;
-use super::types::{GroupStatus, Tuning};
+use super::retention::{CatchUp, Volume, unneeded};
+use super::types::Tuning;
 
 /// Runs until the node stops.
-pub(super) async fn run(groups: Vec<Arc<Group>>, log: Log, tuning: Tuning, context: Arc<NodeContext>) {
+pub(super) async fn run(groups: Vec<Arc<Group>>, volume: Volume, tuning: Tuning, context: Arc<NodeContext>) {
     // Beside each other: a compaction may take minutes, and a checkpoint may wait for it.
     tokio::select! {
-        _ = join_all(groups.iter().map(|group| look_after(group, &log, &tuning, &context))) => {}
+        _ = join_all(groups.iter().map(|group| look_after(group, &volume, &tuning, &context))) => {}
         () = compact(&groups, &tuning, &context) => {}
         () = context.stop.cancelled() => {}
     }
@@ -46,23 +46,31 @@ async fn compact(groups: &[Arc<Group>], tuning: &Tuning, context: &NodeContext) 
 }
 
 /// Writes the checkpoints of a group that are due by time or for the sake of the log, and purges its log. Ends with its engine.
-async fn look_after(group: &Group, log: &Log, tuning: &Tuning, context: &NodeContext) -> Result<(), Fatal<Types>> {
+async fn look_after(
+    group: &Group,
+    volume: &Volume,
+    tuning: &Tuning,
+    context: &NodeContext,
+) -> Result<(), Fatal<Types>> {
     let (mut ticks, mut since, mut reported) = (ticks(tuning), Instant::now(), 0);
     // Otherwise all groups would write and fsync in the same round.
     let mut pause = tuning.checkpoint_every.saturating_sub(tuning.check_every * u32::from(group.id.get() % 10));
+    let mut catch_up = CatchUp::default();
     loop {
         ticks.tick().await;
-        let pins = log.pinned(tuning.max_log_behind);
-        let pin = pins.iter().find(|pin| pin.group == group.id.get());
-        let (forced, status) = (pin.map_or(0, |pin| pin.up_to_index), group.status());
-        if pin.is_some() && status.purged >= status.commit.max(status.applied) {
-            // Entries that are not known to be committed cannot be purged. A node that was removed from a group keeps some for good.
-            log.relocate(group.id.get());
+        let (status, mut pinned) = (group.status(), volume.pinned(group.id.get(), tuning.max_log_behind));
+        if catch_up.is_under_way(&status, group.marks.snapshot_frames.load(Ordering::Relaxed), pinned) {
+            pinned = volume.pinned(group.id.get(), volume.catch_up_limit(tuning));
         }
+        if pinned.is_some() && status.purged >= status.commit.max(status.applied) {
+            relocate(group, volume).await;
+        }
+        let forced = pinned.unwrap_or(0);
         // A round after the checkpoint, so that a follower that becomes leader has what the third replica may lack.
-        let up_to = reported.min(forced.max(unneeded(&status)));
+        let up_to = reported.min(group.reported_checkpoint()).min(forced.max(unneeded(&status)));
         if up_to > status.purged {
             group.raft.trigger().purge_log(up_to).await?;
+            group.marks.purge_up_to.store(up_to, Ordering::Relaxed);
         }
         if since.elapsed() >= pause || forced > status.snapshot {
             (since, pause) = (Instant::now(), tuning.checkpoint_every);
@@ -79,12 +87,11 @@ async fn look_after(group: &Group, log: &Log, tuning: &Tuning, context: &NodeCon
     }
 }
 
-/// Returns the index up to which no other replica needs the log of this node.
-fn unneeded(status: &GroupStatus) -> u64 {
-    if status.leader.is_none() {
-        // This node may be the next leader.
-        return 0;
+/// Moves entries that are not known to be committed to the end of the log, since they cannot be purged. A node that was removed
+/// from a group keeps some for good.
+async fn relocate(group: &Group, volume: &Volume) {
+    let (log, id) = (volume.log.clone(), group.id);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || log.relocate(id.get())).await {
+        tracing::warn!(group = %id, %error, "failed to move old entries to the end of the log, which keeps growing");
     }
-    let matched = status.lag.values().map(|lag| lag.map_or(0, |lag| status.last.saturating_sub(lag)));
-    matched.min().unwrap_or(u64::MAX)
 }

@@ -1,12 +1,14 @@
 //! File operations of the log, behind a trait.
 //!
-//! Used by recovery and the writer only. Production uses [`OsDisk`]; tests use a simulated disk that tears writes,
+//! Production uses [`OsDisk`]; tests use a simulated disk that tears writes,
 //! loses what was not synced, and fails. Invariant: the log accesses the disk only through this trait.
 
 use std::ffi::OsString;
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek as _, SeekFrom, Write};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 /// File operations in a directory.
@@ -17,6 +19,8 @@ pub trait Disk: Debug + Send + Sync {
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Reads a part of a file. It is an error if the file ends before.
+    fn read_part(&self, path: &Path, bytes: Range<u64>) -> io::Result<Vec<u8>>;
     /// Creates an empty file for appending; an existing one is truncated.
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Writes bytes over those of a file from `offset` on, ends the file behind them, and opens it for appending. Durable after
@@ -65,6 +69,12 @@ impl Disk for OsDisk {
         fs::read(path)
     }
 
+    fn read_part(&self, path: &Path, bytes: Range<u64>) -> io::Result<Vec<u8>> {
+        let mut part = vec![0; usize::try_from(bytes.end.saturating_sub(bytes.start)).map_err(io::Error::other)?];
+        File::open(path)?.read_exact_at(&mut part, bytes.start)?;
+        Ok(part)
+    }
+
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
         Ok(Box::new(OsFile(file)))
@@ -88,7 +98,7 @@ impl Disk for OsDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        crate::fs::sync_dir(dir)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Format of a segment: a header, then frames. Pure functions, used by recovery and the writer.
+//! Format of a segment: a header, then frames. Pure functions, without I/O.
 //!
 //! ```text
 //! header  magic 8 | format version u32 | segment number u64 | salt u64 | crc32c of the 28 bytes before, u32
@@ -125,6 +125,11 @@ impl FrameBuffer {
 
 /// Returns the body of the frame at `offset` and the offset after it; `None` if there is no valid frame.
 pub(super) fn frame_at(file: &[u8], salt: u64, offset: usize) -> Option<(&[u8], usize)> {
+    frame_in_part(file, 0, salt, offset)
+}
+
+/// The same for a part of a segment that begins at byte `base`. Both offsets count from there.
+pub(super) fn frame_in_part(file: &[u8], base: u64, salt: u64, offset: usize) -> Option<(&[u8], usize)> {
     let length = read_u32(file, offset)?;
     let start = offset.checked_add(FRAME_HEAD_BYTES)?;
     let end = start.checked_add(usize::try_from(length).ok()?)?;
@@ -132,7 +137,7 @@ pub(super) fn frame_at(file: &[u8], salt: u64, offset: usize) -> Option<(&[u8], 
     if length == 0 || end > file.len() {
         return None;
     }
-    let length_crc = length_crc(salt, u64::try_from(offset).ok()?, length);
+    let length_crc = length_crc(salt, base.checked_add(u64::try_from(offset).ok()?)?, length);
     if read_u32(file, offset.checked_add(4)?)? != length_crc {
         return None;
     }

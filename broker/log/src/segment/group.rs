@@ -1,18 +1,17 @@
 //! State of one Raft group in the log: its marks, and its entries that are not purged.
 //!
 //! [`GroupState`] is changed by submissions, under the log's lock, and when segments are read, both through
-//! [`GroupState::apply`], so a restart finds what a reader saw. [`Group`] is the reader's handle. Invariant: entries
+//! [`GroupState::apply`], so a restart finds what a reader saw. Invariant: entries
 //! are contiguous from the purge mark to the last index (while segments are read there may be a hole until a later
 //! purge covers it).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Record, Shared};
+use super::Record;
 
 /// A submission that contradicts the log: a bug of the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,48 +101,49 @@ impl Mark {
     }
 }
 
-/// A group in memory: marks and live entries.
+/// A group in memory: its marks and its newest entries.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GroupState {
     /// Marks after the last record.
     pub(super) mark: Mark,
-    /// Index of the first entry in `entries`.
-    first: u64,
-    /// Live entries in the order of their indexes.
-    entries: VecDeque<Bytes>,
+    /// Number of truncations and purges. Entries that were read are still in the log if it has not changed.
+    pub(super) removals: u64,
+    /// Index of the first live entry.
+    pub(super) first: u64,
+    /// Index of the first entry in `cached`. Live entries below it are only in segments.
+    pub(super) cached_from: u64,
+    /// The newest live entries, in the order of their indexes.
+    cached: VecDeque<Bytes>,
 }
 
 impl GroupState {
     /// Starts from the checkpoint of the oldest segment. Entries of older segments are not available.
     pub(super) fn from_mark(mark: Mark) -> Self {
-        Self { first: mark.next, mark, entries: VecDeque::new() }
+        Self { first: mark.next, cached_from: mark.next, mark, ..Self::default() }
     }
 
     /// Applies a record to marks and entries, or returns an error without any change.
     pub(super) fn apply(&mut self, record: &Record) -> Result<(), Misuse> {
         self.mark.step(record)?;
-        if let Record::Entries { entries, .. } = record {
-            self.entries.extend(entries.iter().cloned());
-        } else {
-            self.trim();
+        match record {
+            Record::Entries { entries, .. } => self.cached.extend(entries.iter().cloned()),
+            Record::Truncate { .. } | Record::Purge { .. } => {
+                self.removals += 1;
+                self.first = self.first.max(self.mark.floor()).min(self.mark.next);
+                self.cached.truncate(to_usize(self.mark.next.saturating_sub(self.cached_from)));
+                self.cache_from(self.first);
+            }
+            Record::Vote { .. } | Record::Committed { .. } => {}
         }
         Ok(())
     }
 
-    /// Removes entries that the marks no longer include.
-    fn trim(&mut self) {
-        let floor = self.mark.floor();
-        while self.first < floor && self.entries.pop_front().is_some() {
-            self.first += 1;
-        }
-        let keep = self.mark.next.saturating_sub(self.first);
-        self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
-        if self.entries.is_empty() {
-            self.first = self.mark.next;
-        }
-        // Releases memory after a large tail was purged.
-        if self.entries.capacity() > 1024 && self.entries.len() < self.entries.capacity() / 4 {
-            self.entries.shrink_to(self.entries.len() * 2);
+    /// Drops the entries below an index from memory.
+    pub(super) fn cache_from(&mut self, index: u64) {
+        self.cached.drain(..to_usize(index.saturating_sub(self.cached_from)).min(self.cached.len()));
+        self.cached_from = self.cached_from.max(index).min(self.mark.next);
+        if self.cached.capacity() > 1024 && self.cached.len() < self.cached.capacity() / 4 {
+            self.cached.shrink_to(self.cached.len() * 2);
         }
     }
 
@@ -153,11 +153,10 @@ impl GroupState {
         (floor < self.first).then_some(floor)
     }
 
-    /// Returns the live entries of a range, each with its index.
-    pub(super) fn read(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
-        let start = range.start.max(self.first);
-        let skip = usize::try_from(start - self.first).unwrap_or(usize::MAX);
-        (start..range.end).zip(self.entries.iter().skip(skip).cloned()).collect()
+    /// Returns the entries of a range that are in memory, each with its index.
+    pub(super) fn cached(&self, range: Range<u64>) -> impl Iterator<Item = (u64, Bytes)> {
+        let start = range.start.max(self.cached_from);
+        (start..range.end).zip(self.cached.iter().skip(to_usize(start - self.cached_from)).cloned())
     }
 
     pub(super) fn summary(&self) -> Summary {
@@ -167,6 +166,13 @@ impl GroupState {
             vote: self.mark.vote.clone(),
             committed: self.mark.committed.clone(),
         }
+    }
+}
+
+/// Drops the entries of each group up to an index from memory. The segments must have the same entries.
+pub(super) fn evict(groups: &mut BTreeMap<u16, GroupState>, up_to: BTreeMap<u16, u64>) {
+    for (group, index) in up_to {
+        groups.entry(group).and_modify(|state| state.cache_from(index + 1));
     }
 }
 
@@ -183,53 +189,6 @@ pub struct Summary {
     pub committed: Option<Bytes>,
 }
 
-/// Reader of one group's log. It sees everything that was submitted, durable or not.
-#[derive(Clone)]
-pub struct Group {
-    shared: Arc<Shared>,
-    group: u16,
-}
-
-impl std::fmt::Debug for Group {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Group").field("group", &self.group).finish_non_exhaustive()
-    }
-}
-
-impl Group {
-    pub(super) fn new(shared: Arc<Shared>, group: u16) -> Self {
-        Self { shared, group }
-    }
-
-    /// Returns the entries of a range in order, each with its index. Purged and missing ones are left out.
-    pub fn read(&self, range: Range<u64>) -> Vec<(u64, Bytes)> {
-        let state = self.shared.state.lock();
-        state.groups.get(&self.group).map(|group| group.read(&range)).unwrap_or_default()
-    }
-
-    /// Returns a consistent copy of all marks.
-    pub fn summary(&self) -> Summary {
-        let state = self.shared.state.lock();
-        state.groups.get(&self.group).map(GroupState::summary).unwrap_or_default()
-    }
-
-    /// Returns the index of the last entry, or of the purge mark if there is no entry; `None` for a new group.
-    pub fn last_index(&self) -> Option<u64> {
-        self.summary().last_index
-    }
-
-    /// Returns the last purged index and the log id given at the purge.
-    pub fn purged(&self) -> Option<(u64, Bytes)> {
-        self.summary().purged
-    }
-
-    /// Returns the last vote.
-    pub fn vote(&self) -> Option<Bytes> {
-        self.summary().vote
-    }
-
-    /// Returns the last committed log id.
-    pub fn committed(&self) -> Option<Bytes> {
-        self.summary().committed
-    }
+fn to_usize(count: u64) -> usize {
+    usize::try_from(count).unwrap_or(usize::MAX)
 }

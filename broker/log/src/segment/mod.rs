@@ -21,13 +21,14 @@
 //! - Each segment begins with a checkpoint of every group's vote, committed mark and purge mark, so only live entries
 //!   keep a segment. Segments are removed oldest first: a gap in their sequence is damage.
 //!
-//! All entries that are not purged stay in memory: Raft reads them before their fsync, and followers are served from
-//! the tail. The runtime bounds the tail by purging ([`Log::pinned`]). A restart reads all segments once.
+//! Entries that are queued or in the last two segments are also in memory; older ones are read from their segments. The
+//! runtime bounds the files by purging ([`Log::pinned`]). A restart reads all segments once.
 
 mod disk;
 mod format;
 mod group;
 mod ledger;
+mod reader;
 mod recover;
 #[cfg(test)]
 mod tests;
@@ -42,13 +43,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 pub use disk::{Disk, DiskFile, OsDisk};
-pub use group::{Group, Misuse, Summary};
+pub use group::{Misuse, Summary};
 pub use ledger::{Pin, Position, Stats};
+pub use reader::{Entries, Group};
 pub use recover::{Cut, Damage, OpenError, Recovered};
 pub use writer::Writer;
 
@@ -240,6 +242,10 @@ struct State {
 
 /// Shared by all handles and the writer.
 struct Shared {
+    /// Directory of the log.
+    dir: PathBuf,
+    /// File operations.
+    disk: Arc<dyn Disk>,
     /// Groups and queue.
     state: Mutex<State>,
     /// Wakes the writer.
@@ -276,7 +282,7 @@ impl fmt::Debug for Log {
 }
 
 impl Log {
-    /// Reads the log in a directory into memory and opens it for writing. The directory is created if it does not
+    /// Checks the log in a directory and opens it for writing. The directory is created if it does not
     /// exist, unless [`Expect::Member`] is given. Before this returns, the last frame was written again and fsynced.
     ///
     /// # Errors
@@ -304,6 +310,8 @@ impl Log {
         };
         let marks = opened.groups.iter().map(|(group, state)| (*group, state.mark.clone())).collect();
         let shared = Arc::new(Shared {
+            dir: dir.to_owned(),
+            disk: Arc::clone(&options.disk),
             state: Mutex::new(State {
                 groups: opened.groups,
                 queue: VecDeque::new(),
@@ -314,7 +322,7 @@ impl Log {
             work: Condvar::new(),
             ledger: Mutex::new(opened.ledger),
         });
-        let writer = Writer::new(Arc::clone(&shared), dir.to_owned(), options, opened.current, marks);
+        let writer = Writer::new(Arc::clone(&shared), options, opened.current, marks);
         let handle = Arc::new(Handle { shared, thread: Mutex::new(None) });
         Ok((Self { handle }, recovered, writer))
     }
@@ -335,39 +343,51 @@ impl Log {
                     state.postpone(records);
                     Ok(())
                 }
-                Ok(()) => {
-                    state.enqueue(records, done);
-                    drop(state);
-                    self.handle.shared.work.notify_one();
-                    return;
-                }
+                Ok(()) => return self.enqueue(state, records, done),
             }
         };
         done(answer);
     }
 
+    /// Queues admitted records and wakes the writer.
+    fn enqueue(&self, mut state: MutexGuard<'_, State>, records: Vec<Record>, done: Done) {
+        // Postponed marks come first: their entries were queued before, and a mark in `records` is newer.
+        let mut all = state.take_lazy();
+        all.extend(records);
+        let bytes = all.iter().map(Record::payload_bytes).sum();
+        state.queue.push_back(Submission { records: all, bytes, done: Some(done) });
+        drop(state);
+        self.handle.shared.work.notify_one();
+    }
+
     /// Has the writer write the postponed committed marks now, instead of with the next submission.
     pub fn write_postponed(&self) {
-        let mut state = self.handle.shared.state.lock();
+        let state = self.handle.shared.state.lock();
         if !state.lazy.is_empty() && state.failed.is_none() && !state.closing {
-            state.enqueue(Vec::new(), Box::new(drop));
-            self.handle.shared.work.notify_one();
+            self.enqueue(state, Vec::new(), Box::new(drop));
         }
     }
 
     /// Has the writer write the entries of a group again, into the current segment, so that they no longer hold older segments.
-    /// Readers see no change, and after a crash the entries are in one place or the other.
-    pub fn relocate(&self, group: u16) {
-        let mut state = self.handle.shared.state.lock();
-        let live = state.groups.get(&group).map(|state| state.read(&(0..u64::MAX))).unwrap_or_default();
-        let Some(first_index) = live.first().map(|(index, _)| *index) else { return };
+    /// Readers see no change, and after a crash the entries are in one place or the other. Blocks on file I/O, and does nothing
+    /// if the group's entries change meanwhile.
+    ///
+    /// # Errors
+    /// The entries cannot be read, or the log refuses them.
+    pub fn relocate(&self, group: u16) -> io::Result<()> {
+        let version = |state: &State| state.groups.get(&group).map(|group| (group.removals, group.mark.next));
+        let before = version(&self.handle.shared.state.lock());
+        let live = self.group(group).read(0..u64::MAX, usize::MAX)?;
+        let Some(first_index) = live.first().map(|(index, _)| *index) else { return Ok(()) };
         let entries = live.into_iter().map(|(_, entry)| entry).collect();
         let records =
             vec![Record::Truncate { group, from_index: first_index }, Record::Entries { group, first_index, entries }];
-        if state.admit(&records).is_ok() {
-            state.enqueue(records, Box::new(drop));
-            self.handle.shared.work.notify_one();
+        let mut state = self.handle.shared.state.lock();
+        if version(&state) == before {
+            state.admit(&records).map_err(io::Error::other)?;
+            self.enqueue(state, records, Box::new(drop));
         }
+        Ok(())
     }
 
     /// Submits records and waits for the fsync.
@@ -451,14 +471,6 @@ impl State {
                 self.lazy.insert(group, data);
             }
         }
-    }
-
-    /// Postponed marks come first: their entries were queued before, and a mark in `records` is newer.
-    fn enqueue(&mut self, records: Vec<Record>, done: Done) {
-        let mut all = self.take_lazy();
-        all.extend(records);
-        let bytes = all.iter().map(Record::payload_bytes).sum();
-        self.queue.push_back(Submission { records: all, bytes, done: Some(done) });
     }
 
     fn take_lazy(&mut self) -> Vec<Record> {

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::format::{self, BadHeader, FORMAT_VERSION, HEADER_BYTES, Header};
-use super::group::{GroupState, Summary};
+use super::group::{GroupState, Summary, evict};
 use super::ledger::Ledger;
 use super::writer::{Current, create_segment};
 use super::{Expect, Options, segment_name};
@@ -257,15 +257,15 @@ impl Reader<'_> {
             return Err(self.corrupt(seq, HEADER_BYTES, Damage::Checkpoint));
         };
         self.checkpoint(body, oldest).map_err(|damage| self.corrupt(seq, HEADER_BYTES, damage))?;
-        self.ledger.begin(seq, to_u64(offset));
+        self.ledger.begin(header, to_u64(offset));
+        evict(&mut self.groups, self.ledger.evictable());
         let mut start = HEADER_BYTES;
         while offset < file.len() {
             let Some((body, end)) = format::frame_at(file, header.salt, offset) else {
                 self.judge_tail(seq, file, header.salt, offset, newest)?;
                 break;
             };
-            self.records(body).map_err(|damage| self.corrupt(seq, offset, damage))?;
-            self.ledger.grow(to_u64(end - offset));
+            self.frame(body, end - offset).map_err(|damage| self.corrupt(seq, offset, damage))?;
             (start, offset) = (offset, end);
         }
         Ok((header, start..offset))
@@ -296,12 +296,13 @@ impl Reader<'_> {
         if same { Ok(()) } else { Err(Damage::Disagrees) }
     }
 
-    /// Applies the records of a frame.
-    fn records(&mut self, body: &[u8]) -> Result<(), Damage> {
-        for record in format::decode_records(body).map_err(|_| Damage::Content)? {
-            self.groups.entry(record.group()).or_default().apply(&record).map_err(|_| Damage::Content)?;
-            self.ledger.note(&record);
+    /// Applies the records of a frame of this many bytes.
+    fn frame(&mut self, body: &[u8], bytes: usize) -> Result<(), Damage> {
+        let records = format::decode_records(body).map_err(|_| Damage::Content)?;
+        for record in &records {
+            self.groups.entry(record.group()).or_default().apply(record).map_err(|_| Damage::Content)?;
         }
+        self.ledger.add_frame(to_u64(bytes), &records);
         Ok(())
     }
 }
@@ -327,7 +328,7 @@ pub(super) fn prepare(dir: &Path, options: &Options, read: ReadLog) -> Result<Op
     } else {
         let current = create_segment(disk, dir, 1, &BTreeMap::new())
             .map_err(|source| OpenError::io("create a segment in", dir, source))?;
-        ledger.begin(1, current.bytes());
+        current.begin_in(&mut ledger);
         current
     };
     if let Some(cut) = &cut {

@@ -6,14 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use super::disk::{Disk, DiskFile};
 use super::format::{FrameBuffer, HEADER_BYTES, Header};
-use super::group::Mark;
+use super::group::{Mark, evict};
+use super::ledger::Ledger;
 use super::{Error, Options, Record, Shared, Submission, segment_name, temporary_path};
 
 /// Segment to which the writer appends.
@@ -60,9 +61,9 @@ impl Current {
         Ok(Self { file, header, bytes: offset.saturating_add(u64::try_from(frame.len()).unwrap_or(u64::MAX)) })
     }
 
-    /// Returns the size of the file in bytes.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+    /// Makes this the current segment of a ledger.
+    pub(super) fn begin_in(&self, ledger: &mut Ledger) {
+        ledger.begin(self.header, self.bytes);
     }
 }
 
@@ -98,8 +99,6 @@ enum Work {
 pub struct Writer {
     /// Queue and segments.
     shared: Arc<Shared>,
-    /// Directory of the log.
-    dir: PathBuf,
     /// Options of the log.
     options: Options,
     /// Segment to which it appends.
@@ -112,19 +111,13 @@ pub struct Writer {
 
 impl std::fmt::Debug for Writer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Writer").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("Writer").field("dir", &self.shared.dir).finish_non_exhaustive()
     }
 }
 
 impl Writer {
-    pub(super) fn new(
-        shared: Arc<Shared>,
-        dir: PathBuf,
-        options: Options,
-        current: Current,
-        marks: BTreeMap<u16, Mark>,
-    ) -> Self {
-        Self { shared, dir, options, current, marks, frame: FrameBuffer::default() }
+    pub(super) fn new(shared: Arc<Shared>, options: Options, current: Current, marks: BTreeMap<u16, Mark>) -> Self {
+        Self { shared, options, current, marks, frame: FrameBuffer::default() }
     }
 
     /// Runs until the log is closed or fails.
@@ -195,7 +188,8 @@ impl Writer {
     }
 
     fn write(&mut self, batch: &[Submission]) -> Result<(), Error> {
-        if self.current.bytes >= self.options.segment_bytes {
+        let is_full = self.current.bytes >= self.options.segment_bytes;
+        if is_full {
             self.roll().map_err(|source| failed("start a segment of", source))?;
             self.unlink_purged()?;
         }
@@ -213,22 +207,31 @@ impl Writer {
         let written = u64::try_from(frame.len()).unwrap_or(u64::MAX);
         self.current.bytes = self.current.bytes.saturating_add(written);
         self.frame.shrink(self.options.batch_bytes.saturating_mul(2));
-        self.note(batch.iter().flat_map(|submission| &submission.records), written);
+        self.shared.ledger.lock().add_frame(written, batch.iter().flat_map(|submission| &submission.records));
+        if is_full {
+            self.evict();
+        }
         Ok(())
     }
 
-    /// Records what is durable.
-    fn note<'a>(&self, records: impl Iterator<Item = &'a Record>, bytes: u64) {
-        let mut ledger = self.shared.ledger.lock();
-        ledger.grow(bytes);
-        records.for_each(|record| ledger.note(record));
+    /// Drops the entries of older segments from memory. Called when all that was taken from the queue is in the ledger.
+    fn evict(&self) {
+        let mut evictable = self.shared.ledger.lock().evictable();
+        let mut state = self.shared.state.lock();
+        for record in state.queue.iter().flat_map(|submission| &submission.records) {
+            // Memory may have other entries at these indexes than the segments.
+            if let Record::Truncate { group, .. } = record {
+                evictable.remove(group);
+            }
+        }
+        evict(&mut state.groups, evictable);
     }
 
     /// Starts a new segment.
     fn roll(&mut self) -> io::Result<()> {
         let seq = self.current.header.seq.saturating_add(1);
-        self.current = create_segment(self.options.disk.as_ref(), &self.dir, seq, &self.marks)?;
-        self.shared.ledger.lock().begin(seq, self.current.bytes);
+        self.current = create_segment(self.options.disk.as_ref(), &self.shared.dir, seq, &self.marks)?;
+        self.current.begin_in(&mut self.shared.ledger.lock());
         Ok(())
     }
 
@@ -247,8 +250,9 @@ impl Writer {
     /// without the following ones.
     fn unlink(&self, seq: u64) -> Result<(), Error> {
         let disk = self.options.disk.as_ref();
-        disk.remove(&self.dir.join(segment_name(seq))).map_err(|source| failed("remove a segment of", source))?;
-        disk.sync_dir(&self.dir).map_err(|source| failed("remove a segment of", source))?;
+        disk.remove(&self.shared.dir.join(segment_name(seq)))
+            .map_err(|source| failed("remove a segment of", source))?;
+        disk.sync_dir(&self.shared.dir).map_err(|source| failed("remove a segment of", source))?;
         self.shared.ledger.lock().remove_oldest();
         Ok(())
     }

@@ -46,6 +46,8 @@ impl Peers {
             tokio::select! {
                 () = over.cancelled() => break,
                 _ = changes.changed() => {}
+                // A peer may name an epoch that has already ended.
+                () = tokio::time::sleep(ping) => {}
             }
         }
         for (_, (peer, stop)) in std::mem::take(&mut *self.others.write()) {

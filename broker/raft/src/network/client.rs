@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
@@ -28,9 +29,11 @@ use tonic::{Code, Status};
 use super::super::driver::{Snapshot, blocking};
 use super::super::group::NodeContext;
 use super::super::raft::{Append, Types, Vote, decode, encode, encode_append};
+use super::super::retention::Marks;
 use super::super::snapshot::Frames;
 use super::super::state_store::View;
 use super::super::types::{Member, Purpose};
+use super::heartbeat::HeartbeatStream;
 use super::pipeline::{Appended, Closing, Outgoing, Window, incoming};
 use super::rate::Rate;
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE, peer_client};
@@ -52,13 +55,15 @@ pub(in super::super) struct Factory {
     pub(in super::super) group: GroupId,
     /// Limits the bytes per second of sent snapshots.
     pub(in super::super) rate: Arc<Rate>,
+    /// Shared with the upkeep of the log.
+    pub(in super::super) marks: Arc<Marks>,
     /// Whether followers are told of each commit at once.
     pub(in super::super) serves_reads: bool,
 }
 
 impl Factory {
     fn client(&self, target: NodeId, member: Member, beats: bool) -> Client {
-        Client { factory: self.clone(), target, member, beats }
+        Client { factory: self.clone(), target, member, beats, heartbeats: None }
     }
 
     /// Reads the frames of a snapshot at the permitted rate. A node that cannot read its state ends, so that another one leads.
@@ -69,6 +74,7 @@ impl Factory {
             let (frame, frames) = read.map_err(fail).ok()?;
             let frame = frame?;
             factory.rate.take(frame.len()).await;
+            factory.marks.snapshot_frames.fetch_add(1, Ordering::Relaxed);
             Some((frame, (frames, factory)))
         };
         futures::stream::unfold((Frames::new(self.group, view), self.clone()), next).boxed()
@@ -95,8 +101,10 @@ pub(in super::super) struct Client {
     target: NodeId,
     /// Ordinal of the peer.
     member: Member,
-    /// True for heartbeats only: single calls are cheaper than a stream.
+    /// True if openraft uses this client for heartbeats only.
     beats: bool,
+    /// The stream of the last heartbeat, if that was accepted.
+    heartbeats: Option<HeartbeatStream>,
 }
 
 type RpcError = RPCError<Types>;
@@ -131,6 +139,30 @@ impl Client {
         Timeout { action, id: self.factory.context.node, target: self.target, timeout }
     }
 
+    fn request(&self, kind: u32, payload: Bytes) -> proto::RaftRequest {
+        let (from, to) = (self.factory.context.node.get(), self.target.get());
+        proto::RaftRequest { group: u32::from(self.factory.group.get()), from, kind, payload, to }
+    }
+
+    /// Sends a heartbeat on the stream of the last one, or on a new stream if that has ended.
+    async fn heartbeat(&mut self, request: &Append) -> Appended {
+        let request = self.request(KIND_APPEND, encode_append(request).map_err(|error| network(&error))?);
+        let answered = match self.heartbeats.take() {
+            Some(stream) => stream.send(request.clone()).await.ok(),
+            None => None,
+        };
+        let (stream, reply) = match answered {
+            Some(answered) => answered,
+            None => HeartbeatStream::open(self.peer(Purpose::Raft).await?, request)
+                .await
+                .map_err(|status| failed(&status))?,
+        };
+        let result: Appended = read_reply(&reply);
+        // The peer ends the stream after a refusal.
+        self.heartbeats = matches!(result, Ok(Ok(_))).then_some(stream);
+        result
+    }
+
     async fn call<T: DeserializeOwned>(
         &self,
         action: RPCTypes,
@@ -138,9 +170,7 @@ impl Client {
         payload: Bytes,
         limit: Duration,
     ) -> Result<T, RpcError> {
-        let group = u32::from(self.factory.group.get());
-        let (from, to) = (self.factory.context.node.get(), self.target.get());
-        let request = proto::RaftRequest { group, from, kind, payload, to };
+        let request = self.request(kind, payload);
         let exchange = async {
             let reply = self.peer(Purpose::Raft).await?.raft(request).await.map_err(|status| failed(&status))?;
             read_reply(&reply.into_inner())
@@ -159,7 +189,14 @@ impl Client {
             Ok(Err(status)) => return Err(failed(&status)),
             Err(_) => return Err(overdue.into()),
         };
-        Ok(incoming(replies, window, overdue))
+        let marks = Arc::clone(&self.factory.marks);
+        let unless_given_up = move |answer: Appended| match answer {
+            Ok(Ok(Some(end))) if end.index < marks.purge_up_to.load(Ordering::Relaxed) => {
+                Err(network(&"the replica is too far behind, and needs a snapshot"))
+            }
+            answer => answer,
+        };
+        Ok(incoming(replies, window, overdue).map(unless_given_up).boxed())
     }
 
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, RpcError> {
@@ -226,23 +263,22 @@ impl RaftNetworkV2<Types> for Client {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
-        option: RPCOption,
+        mut input: S,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RpcError>>
     where
         S: futures::Stream<Item = Append> + openraft::OptionalSend + Unpin + 'static,
     {
         if self.beats {
-            return stream_append_sequential(self, input, option);
+            // openraft passes one heartbeat at a time, and sets the timeout.
+            return Box::pin(async move {
+                let Some(request) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+                let answer = self.heartbeat(&request).await?;
+                Ok(futures::stream::iter([Ok(answer)]).boxed())
+            });
         }
         let window = Window::new(input);
-        let empty = proto::RaftRequest {
-            group: u32::from(self.factory.group.get()),
-            from: self.factory.context.node.get(),
-            kind: KIND_APPEND,
-            payload: Bytes::new(),
-            to: self.target.get(),
-        };
+        let empty = self.request(KIND_APPEND, Bytes::new());
         let requests = Outgoing::new(Arc::clone(&window), empty, self.factory.serves_reads);
         let window = Closing::new(window);
         Box::pin(async move {

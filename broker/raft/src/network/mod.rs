@@ -1,11 +1,12 @@
 //! Requests between the nodes of a group: openraft's requests in the gRPC messages of `peer.proto`.
 //!
-//! openraft sends with [`client`]; the node's gRPC service passes requests to [`server`]. Votes, heartbeats and
-//! leadership transfers are single calls. Log entries are one stream per group and peer, in order, with a window.
+//! openraft sends with [`client`]; the node's gRPC service passes requests to [`server`]. Votes and leadership
+//! transfers are single calls. Each group has two streams to each peer: one for heartbeats, and one for entries, with a window.
 //! Snapshots are a stream on a connection of their own. Payloads are postcard, entries as in the log.
 
 pub(super) mod client;
 pub(super) mod forward;
+mod heartbeat;
 mod pipeline;
 pub(super) mod rate;
 pub(super) mod server;

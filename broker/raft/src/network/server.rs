@@ -33,7 +33,7 @@ fn reply<T: Serialize>(value: &T) -> Result<proto::RaftReply, Status> {
     Ok(proto::RaftReply { payload, error: String::new() })
 }
 
-/// Handles a single call: a vote, a pre-vote, a heartbeat or a leadership transfer.
+/// Handles a single call: a vote, a pre-vote, a leadership transfer, or a heartbeat of an earlier version.
 pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -> Result<proto::RaftReply, Status> {
     let raft = &group.raft;
     match request.kind {
@@ -63,7 +63,7 @@ pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -
     }
 }
 
-/// Appends the entries of one group, in the order of the stream; ends at the first error.
+/// Handles the entries or heartbeats of one group, in the order of the stream; ends at the first error.
 pub(in super::super) fn append<S>(
     group: &Group,
     first: &proto::RaftRequest,

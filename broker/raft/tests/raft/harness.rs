@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use covey_contract::config::Raft as Timing;
+use covey_contract::config::{Raft as Timing, Storage};
 use covey_contract::proto::peer_server::PeerServer;
 use futures::TryStreamExt;
 use parking_lot::Mutex;
@@ -119,6 +119,7 @@ pub(crate) struct TestCluster {
     /// By the number of the node id, which is small here.
     pub(crate) nodes: BTreeMap<u64, TestNode>,
     pub(crate) tuning: Tuning,
+    pub(crate) storage: Storage,
     pub(crate) segment_bytes: u64,
     pub(crate) timing: Timing,
     pub(crate) groups: Vec<GroupId>,
@@ -152,6 +153,7 @@ impl TestCluster {
             net: Arc::default(),
             nodes: BTreeMap::new(),
             tuning,
+            storage: Storage { reserve_percent: 0, reserve_min_bytes: 0 },
             segment_bytes: 64 << 20,
             timing: timing(),
             groups: vec![GROUP, OTHER],
@@ -208,6 +210,7 @@ impl TestCluster {
             log: log.clone(),
             timing: self.timing.clone(),
             tuning: self.tuning.clone(),
+            storage: self.storage.clone(),
             channels: Arc::new(wire),
             machines: machines.collect(),
             fatal: Arc::new(move |group, reason| fatal.lock().push(format!("{id} {group}: {reason}"))),
@@ -236,6 +239,8 @@ impl TestCluster {
     /// Stops a node; its files stay.
     pub(crate) async fn stop(&mut self, id: u64) {
         let node = self.nodes.remove(&id).unwrap();
+        // Connections that are open outlive the server.
+        self.net.addresses.write().remove(&node.ordinal);
         node.stop_server.cancel();
         node.server.await.unwrap();
         node.cluster.stop().await;

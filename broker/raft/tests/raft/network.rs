@@ -28,6 +28,8 @@ pub(crate) struct Net {
     pub(crate) unwatched: RwLock<BTreeSet<(u64, u64)>>,
     /// Pairs whose first node has begun to watch its connection to the second.
     pub(crate) watching: RwLock<BTreeSet<(u64, u64)>>,
+    /// Nodes that take 200 ms for each request with large entries.
+    pub(crate) slow: RwLock<BTreeSet<u64>>,
     pub(crate) snapshots_sent: AtomicUsize,
     /// Number of times that a node asked for a channel to another one.
     pub(crate) asked: AtomicUsize,
@@ -141,10 +143,16 @@ impl Peer for Service {
         request: Request<Streaming<proto::RaftRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (net, node) = (Arc::clone(&self.net), self.node);
-        let requests = request.into_inner().map(move |request| {
-            let request = request?;
-            net.check(request.from, node)?;
-            Ok(request)
+        let requests = request.into_inner().then(move |request| {
+            let net = Arc::clone(&net);
+            async move {
+                let request = request?;
+                if request.payload.len() > 1024 && net.slow.read().contains(&node) {
+                    sleep(Duration::from_millis(200)).await;
+                }
+                net.check(request.from, node)?;
+                Ok(request)
+            }
         });
         let net = Arc::clone(&self.net);
         let replies = self.cluster.serve_append(requests.boxed());

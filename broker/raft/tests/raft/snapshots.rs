@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::harness::{GROUP, OTHER, TestCluster, command, eventually, members, quiet};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::harness::{GROUP, OTHER, PATIENCE, TestCluster, command, eventually, members, quiet};
 use covey_raft::Tuning;
 
 /// A checkpoint after about 100 commands.
@@ -236,5 +238,53 @@ async fn an_entry_that_is_not_committed_does_not_pin_the_log_and_is_kept() {
     cluster.start(1, 0).await;
     cluster.start(2, 1).await;
     assert_eq!(cluster.converged(OTHER).await.len(), 1);
+    cluster.assert_no_fatal();
+}
+
+/// A snapshot takes seconds, and twice `max_log_behind` is written in each of them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replica_catches_up_although_the_log_moves_on_while_its_snapshot_is_sent() {
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 128 << 10, snapshot_rate: Some(1 << 20), ..tiny() });
+    cluster.segment_bytes = 32 << 10;
+    cluster.form().await;
+    cluster.stop(3).await;
+    for number in 0..40 {
+        cluster.write(GROUP, command(1, number, 64 << 10)).await;
+    }
+    purged(&cluster, 30).await;
+    cluster.start(3, 2).await;
+    let (mut ticks, deadline) = (interval(Duration::from_millis(60)), Instant::now() + PATIENCE);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Repetitions, which lengthen the log but not the snapshot.
+    while cluster.write(GROUP, command(1, 0, 16 << 10)).await.index > cluster.cluster(3).status(GROUP).applied + 3 {
+        let snapshots = cluster.net.snapshots_sent.load(Ordering::Relaxed);
+        assert!(Instant::now() < deadline, "the replica is still behind after {snapshots} snapshots");
+        ticks.tick().await;
+    }
+    assert_eq!(cluster.converged(GROUP).await.len(), 40);
+    for node in cluster.nodes.values() {
+        eventually("the log did not shrink", || node.log.metrics().bytes < 512 << 10).await;
+    }
+    cluster.assert_no_fatal();
+}
+
+/// openraft purges nothing while a stream of entries is behind the index up to which it is to purge.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replica_that_answers_but_falls_further_behind_does_not_hold_the_log_for_ever() {
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 32 << 10, ..tiny() });
+    cluster.segment_bytes = 32 << 10;
+    cluster.form().await;
+    cluster.converged(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
+    cluster.net.slow.write().insert(1 + leader % 3);
+    let (mut written, purged) = (0, || cluster.cluster(leader).status(GROUP).purged);
+    let mut ticks = interval(Duration::from_millis(20));
+    while purged() < 100 {
+        assert!(written < 400, "the log is purged up to {} of {written} entries", purged());
+        written = cluster.write(GROUP, command(1, 0, 128 << 10)).await.index;
+        ticks.tick().await;
+    }
+    cluster.net.slow.write().clear();
+    assert_eq!(cluster.converged(GROUP).await.len(), 1);
     cluster.assert_no_fatal();
 }

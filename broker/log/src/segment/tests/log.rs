@@ -21,7 +21,7 @@ fn entries_are_readable_before_their_fsync_and_after_reopening() {
     log.close();
     let log = open(&sim);
     assert_eq!(texts(&log, 1), expected);
-    assert_eq!(log.group(1).read(2..4), [(2, bytes("c")), (3, bytes("D"))]);
+    assert_eq!(log.group(1).read(2..4, usize::MAX).unwrap(), [(2, bytes("c")), (3, bytes("D"))]);
     assert_eq!(log.group(1).last_index(), Some(4));
     assert_eq!(log.group(1).purged(), Some((0, bytes("purged 0"))));
     assert_eq!(log.group(2).vote(), Some(bytes("v")));
@@ -256,7 +256,7 @@ fn relocated_entries_free_their_segment_and_are_there_after_a_restart() {
     }
     assert!(log.metrics().segments > 10);
     let before = content(&log, 0..10);
-    (0..10).for_each(|group| log.relocate(group));
+    (0..10).for_each(|group| log.relocate(group).unwrap());
     assert_eq!(content(&log, 0..10), before);
     log.close();
     assert!(log.metrics().segments <= 2, "{:?}", log.metrics());

@@ -2,6 +2,7 @@
 
 mod corruption;
 mod crashes;
+mod eviction;
 mod layout;
 mod log;
 mod model;
@@ -71,7 +72,7 @@ fn write(log: &Log, records: Vec<Record>) -> Result<(), Error> {
 
 /// Returns the entries of a group as texts, with their indexes.
 fn texts(log: &Log, group: u16) -> Vec<(u64, String)> {
-    let read = log.group(group).read(0..u64::MAX);
+    let read = log.group(group).read(0..u64::MAX, usize::MAX).unwrap();
     read.into_iter().map(|(index, entry)| (index, String::from_utf8(entry.to_vec()).unwrap())).collect()
 }
 
@@ -80,7 +81,7 @@ type Content = Vec<(Summary, Vec<(u64, Bytes)>)>;
 
 /// Returns everything that is readable of some groups.
 fn content(log: &Log, groups: std::ops::Range<u16>) -> Content {
-    groups.map(|group| (log.group(group).summary(), log.group(group).read(0..u64::MAX))).collect()
+    groups.map(|group| (log.group(group).summary(), log.group(group).read(0..u64::MAX, usize::MAX).unwrap())).collect()
 }
 
 type Answers = Arc<Mutex<Vec<Option<bool>>>>;

@@ -71,7 +71,7 @@ fn observe(log: &Log) -> Model {
         let view = log.group(group);
         let Summary { last_index, purged, vote, .. } = view.summary();
         let observed = ModelGroup {
-            entries: view.read(0..u64::MAX).into_iter().collect(),
+            entries: view.read(0..u64::MAX, usize::MAX).unwrap().into_iter().collect(),
             next: last_index.map_or(0, |index| index + 1),
             purged: purged.map(|(index, _)| index),
             vote,

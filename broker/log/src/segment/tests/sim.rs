@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -176,6 +177,11 @@ impl Disk for Sim {
         let state = self.0.lock();
         let inode = state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
         Ok(state.inodes[*inode].cached.clone())
+    }
+
+    fn read_part(&self, path: &Path, bytes: Range<u64>) -> io::Result<Vec<u8>> {
+        let [start, end] = [bytes.start, bytes.end].map(|offset| usize::try_from(offset).unwrap());
+        Ok(self.read(path)?.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?.to_vec())
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {

@@ -261,12 +261,14 @@ impl Leader {
     fn end(&mut self, term: &mut Option<Term>) {
         if let Some(term) = term.take() {
             self.order = term.routes.order();
+            self.replica.set_led(false);
         }
     }
 
     fn begin(&self, leadership: Leadership) -> Term {
         info!(shard = self.shard.get(), term = leadership.term, "leading the shard");
         let (group, held) = (GroupId::shard(self.shard), self.held_shards());
+        self.replica.set_led(true);
         let state = self.replica.state.lock();
         Term {
             number: leadership.term,

@@ -1,0 +1,113 @@
+//! Decides how far the log of a group is purged (docs/adr/0030-log-on-disk.md).
+//!
+//! A leader keeps the entries that another replica lacks. If that replica is absent, it keeps them for
+//! [`Tuning::max_log_behind`] bytes of the node's log, and the replica gets a snapshot later. While a replica catches up, the
+//! leader keeps more: otherwise the entries after a snapshot could be gone before the snapshot has arrived, again and again.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+
+use covey_contract::config::Storage;
+use covey_log::segment::Log;
+use covey_log::space::Space;
+use covey_types::NodeId;
+
+use super::types::{GroupStatus, Tuning};
+
+/// Multiple of [`Tuning::max_log_behind`] that is kept at most. A restart reads all of it.
+const CATCH_UP_FACTOR: u64 = 16;
+/// Rounds without progress after which a replica does not count as catching up. The installation of a snapshot shows none.
+const PATIENCE_ROUNDS: u32 = 60;
+
+/// What the upkeep of a group and its streams to other replicas tell each other.
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    /// Number of frames of snapshots that were sent.
+    pub(super) snapshot_frames: AtomicU64,
+    /// Index up to which the log is to be purged. A stream of entries that is behind it has to end: openraft would postpone
+    /// this and all later purges for it.
+    pub(super) purge_up_to: AtomicU64,
+}
+
+/// The node's log and the volume that it is on.
+pub(super) struct Volume {
+    pub(super) log: Log,
+    /// The data directory.
+    pub(super) dir: PathBuf,
+    /// The reserve of the volume.
+    pub(super) storage: Storage,
+}
+
+impl Volume {
+    /// Returns the bytes of log that may be kept for a replica that catches up: at most as much as stays free above the reserve.
+    pub(super) fn catch_up_limit(&self, tuning: &Tuning) -> u64 {
+        let room = Space::read(&self.dir).map_or(0, |space| space.free.saturating_sub(space.reserve(&self.storage)));
+        room.min(tuning.max_log_behind.saturating_mul(CATCH_UP_FACTOR)).max(tuning.max_log_behind)
+    }
+
+    /// Returns the index up to which a group has entries more than `max_behind` bytes before the end of the log.
+    pub(super) fn pinned(&self, group: u16, max_behind: u64) -> Option<u64> {
+        self.log.pinned(max_behind).iter().find(|pin| pin.group == group).map(|pin| pin.up_to_index)
+    }
+}
+
+/// Notices that a replica of a group catches up.
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    /// Last index of each other replica in the last round.
+    matched: BTreeMap<NodeId, u64>,
+    /// Number of frames of snapshots that had been sent then.
+    snapshot_frames: u64,
+    /// Rounds for which the last progress still counts.
+    patience: u32,
+}
+
+impl CatchUp {
+    /// Takes in a round, and returns whether a replica catches up: it gets a snapshot, or entries up to `pinned`.
+    pub(super) fn is_under_way(&mut self, status: &GroupStatus, snapshot_frames: u64, pinned: Option<u64>) -> bool {
+        let before = std::mem::replace(&mut self.matched, matched(status).collect());
+        let gets_old_entries =
+            |(node, now): (&NodeId, &u64)| Some(*now) < pinned && before.get(node).is_some_and(|before| before < now);
+        let gets_snapshot = std::mem::replace(&mut self.snapshot_frames, snapshot_frames) != snapshot_frames;
+        let has_progress = gets_snapshot || self.matched.iter().any(gets_old_entries);
+        self.patience = if has_progress { PATIENCE_ROUNDS } else { self.patience.saturating_sub(1) };
+        self.patience > 0
+    }
+}
+
+/// Returns the last index of each other replica, as the leader knows it; 0 for one that has never answered.
+fn matched(status: &GroupStatus) -> impl Iterator<Item = (NodeId, u64)> {
+    status.lag.iter().map(|(node, lag)| (*node, lag.map_or(0, |lag| status.last.saturating_sub(lag))))
+}
+
+/// Returns the index up to which no other replica needs the log of this node.
+pub(super) fn unneeded(status: &GroupStatus) -> u64 {
+    if status.leader.is_none() {
+        // This node may be the next leader.
+        return 0;
+    }
+    matched(status).map(|(_, matched)| matched).min().unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the status of a leader with 1000 entries, a follower that has them all, and one with `matched`.
+    fn status(matched: u64) -> GroupStatus {
+        let lag = [(NodeId::new(1), Some(0)), (NodeId::new(2), Some(1000 - matched))].into();
+        GroupStatus { last: 1000, lag, ..GroupStatus::default() }
+    }
+
+    #[test]
+    fn a_replica_catches_up_while_it_gets_a_snapshot_or_old_entries_and_for_some_rounds_afterwards() {
+        let (mut catch_up, pinned) = (CatchUp::default(), Some(500));
+        let mut rounds =
+            |matched, frames| (0..100).filter(|_| catch_up.is_under_way(&status(matched), frames, pinned)).count();
+        assert_eq!(rounds(10, 0), 0, "it is absent");
+        assert_eq!(rounds(10, 1), 60, "it gets a snapshot");
+        assert_eq!(rounds(400, 1), 60, "it gets old entries");
+        assert_eq!(rounds(900, 1), 0, "it needs no old entries");
+    }
+}
