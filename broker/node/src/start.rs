@@ -52,7 +52,7 @@ pub struct StartOptions {
     pub observer: Arc<dyn Observer>,
     /// Decides on wills when they are due.
     pub judge: WillJudge,
-    /// Thresholds of checkpoints and of the log.
+    /// Thresholds of checkpoints, of the log, and of the balance of leaders.
     pub tuning: Tuning,
     /// Called if a group cannot continue.
     pub fatal: Fatal,
@@ -110,7 +110,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
             options;
         let (states, leaders, inputs) = applied_states(&config);
         let channels: Arc<dyn Channels> = Arc::new(pool.clone());
-        let id = identity.node();
+        let (id, balance_after) = (identity.node(), tuning.balance_after);
         let raft = RaftGroups::start(covey_raft::Options {
             node: id,
             dir,
@@ -136,6 +136,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         node.tasks.spawn_lasting("membership", membership.clone().run());
         node.tasks.spawn_lasting("hellos", membership.clone().repeat_hellos());
         node.tasks.spawn_lasting("handover", membership.clone().hand_over_when_cut_off());
+        node.tasks.spawn_lasting("balance", membership.clone().balance_leaders(balance_after));
         node.tasks.spawn_ending("format level", membership.clone().learn_format_level());
         Ok((node, membership))
     })

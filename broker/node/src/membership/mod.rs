@@ -11,6 +11,7 @@
 //! A removed node that starts again learns from a hello that it has left. It marks its disk, which is emptied at the next
 //! start.
 
+mod balance;
 mod disks;
 mod form;
 mod handover;

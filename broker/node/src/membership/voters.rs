@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use covey_core::meta::MetaState;
 use covey_raft::{Member, RaftGroups};
-use covey_types::{GroupId, NodeId, Ordinal};
+use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 
 /// Voters of a shard.
 pub(crate) const SHARD_VOTERS: usize = 3;
@@ -51,14 +51,23 @@ pub(crate) fn voters_of(group: GroupId, roster: &Roster) -> (Members, Members) {
     };
     let staying = members(&roster.staying);
     if let Some(shard) = group.as_shard() {
-        let first = shard.index() % staying.len().max(1);
-        let voters = staying.iter().cycle().skip(first).take(SHARD_VOTERS.min(staying.len()));
+        let voters = staying.iter().cycle().skip(first_voter(shard, roster)).take(SHARD_VOTERS.min(staying.len()));
         return (voters.copied().collect(), Members::new());
     }
     let odd = if staying.len().is_multiple_of(2) { staying.len().saturating_sub(1) } else { staying.len() };
     let voters = odd.clamp(1, 5).min(staying.len());
     let learners = staying.iter().skip(voters).copied().chain(members(&roster.retiring));
     (staying.iter().take(voters).copied().collect(), learners.collect())
+}
+
+/// Returns the position of a shard's first voter among the staying members.
+fn first_voter(shard: ShardId, roster: &Roster) -> usize {
+    shard.index() % roster.staying.len().max(1)
+}
+
+/// Returns the voter that leads a shard if the leaders are spread evenly; `None` before the cluster is formed.
+pub(super) fn preferred_leader(shard: ShardId, roster: &Roster) -> Option<NodeId> {
+    roster.staying.values().nth(first_voter(shard, roster)).copied()
 }
 
 /// Returns whether a node has a replica of a group that the group's leader keeps current. A node that was removed from the
@@ -78,8 +87,6 @@ pub(crate) fn has_replica(raft: &RaftGroups, node: NodeId, group: GroupId, roste
 
 #[cfg(test)]
 mod tests {
-    use covey_types::ShardId;
-
     use super::*;
 
     /// Returns a roster of `count` members, of which those from `size` on retire.

@@ -5,6 +5,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use covey_node::Node;
+use covey_types::GroupId;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
@@ -12,6 +14,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::client::{OPERATIONS, Pace};
 use crate::disk::Unsynced;
 use crate::history::{Event, count, counted, record};
+use crate::machine::Machine;
 use crate::network::Link;
 use crate::scheduler::now;
 use crate::world::World;
@@ -48,6 +51,8 @@ enum Fault {
     SlowDisk,
     FailingDisk,
     LostDisk,
+    /// The log is refused at the next start, and the disk is lost.
+    FlippedBit,
 }
 
 /// The faults of which each round has two. A disk is lost at most once in a seed, so that a majority is always left.
@@ -77,7 +82,11 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if seed % 4 == 1 {
         roll_back(&mut world, plan.random_range(0..nodes));
     }
-    let mut lost_disk = seed.is_multiple_of(2).then_some(Fault::LostDisk);
+    if seed % 8 == 6 && nodes == 3 {
+        unbalance(&mut world);
+    }
+    let mut lost_disk =
+        seed.is_multiple_of(2).then_some(if seed % 8 == 4 { Fault::FlippedBit } else { Fault::LostDisk });
     let mut healed = now();
     for _ in 0..MAX_ROUNDS {
         let mut faults: Vec<Fault> = ROUND.into_iter().chain(ROUND).chain(lost_disk.take()).collect();
@@ -126,6 +135,29 @@ fn roll_back(world: &mut World, node: usize) {
     world.run_until("the older disk is refused", |world| !world.machines[node].is_rolled_back);
 }
 
+/// Gives one node all three shards, as a rollout can, and waits until the others have got their shares.
+fn unbalance(world: &mut World) {
+    let shards = |node: &Node| node.groups_led().filter_map(GroupId::as_shard).count();
+    let first = |world: &World| shards(world.machines[0].node().unwrap());
+    world.run_until("one node leads all shards", |world| {
+        for machine in &world.machines[1..] {
+            machine.spawn(|(node, _)| async move {
+                let (first, group) = (node.members_by_ordinal().into_values().next(), node.groups_led().last());
+                if let (Some(first), Some(group)) = (first, group) {
+                    drop(node.transfer_leader(group, first).await);
+                }
+            });
+        }
+        first(world) == 3
+    });
+    world.run_for(Duration::from_secs(9));
+    assert_eq!(first(world), 3, "a shard has moved early");
+    world.run_until("the leaders are spread", |world| {
+        world.machines.iter().filter_map(Machine::node).all(|node| shards(node) == 1)
+    });
+    count("spread leaders");
+}
+
 fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration) {
     tracing::info!(?fault, node, other, ?until);
     count(&format!("{fault:?}"));
@@ -159,6 +191,7 @@ fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration)
         Fault::FailingDisk => world.machines[node].fail_disk(),
         Fault::StalledConnections => world.network.stall_streams(node, until),
         Fault::LostDisk => world.machines[node].lose_disk(),
+        Fault::FlippedBit => world.machines[node].flip_bit(),
     }
 }
 

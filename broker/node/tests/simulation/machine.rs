@@ -13,7 +13,7 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use covey_contract::config::Config;
 use covey_log::marker::{Directory, Expected};
-use covey_log::segment::{Expect, Log, Options, Writer};
+use covey_log::segment::{Expect, Log, OpenError, Options, Writer};
 use covey_node::{Identity, Node, Observer, StartOptions, Started, peer_services, start};
 use covey_peer::{Pool, Role, serve_streams};
 use covey_raft::Tuning;
@@ -37,6 +37,8 @@ pub(crate) struct Machine {
     disk: Sim,
     /// Whether the disk was told to fail.
     is_failing: bool,
+    /// Whether a bit of the log was flipped.
+    is_damaged: bool,
     /// Whether the disk is an older copy, which the others have not refused yet.
     pub(crate) is_rolled_back: bool,
     process: Option<Process>,
@@ -57,8 +59,20 @@ struct Process {
 impl Machine {
     pub(crate) fn new(ordinal: usize, config: Arc<Config>, network: Network, root: &Path) -> Self {
         let dir = root.join(ordinal.to_string());
-        let (disk, is_failing, is_rolled_back, process, paused_until, slow_until) = Default::default();
-        Self { ordinal, config, network, dir, disk, is_failing, is_rolled_back, process, paused_until, slow_until }
+        let (disk, is_failing, is_damaged, is_rolled_back, process, paused_until, slow_until) = Default::default();
+        Self {
+            ordinal,
+            config,
+            network,
+            dir,
+            disk,
+            is_failing,
+            is_damaged,
+            is_rolled_back,
+            process,
+            paused_until,
+            slow_until,
+        }
     }
 
     /// Returns the node, if it has started.
@@ -89,8 +103,7 @@ impl Machine {
         }
         let _span = error_span!("machine", n = self.ordinal).entered();
         let Some(process) = &mut self.process else {
-            self.process = Some(self.boot());
-            return;
+            return if self.is_damaged { self.replace_damaged_disk() } else { self.process = Some(self.boot()) };
         };
         let write_time = Duration::from_millis(if now() < self.slow_until { 300 } else { 4 });
         if once_in(write_time) {
@@ -143,7 +156,31 @@ impl Machine {
         count("lost disks");
         self.crash(Unsynced::Lost);
         remove(&self.dir);
-        (self.disk, self.is_rolled_back) = (Sim::default(), false);
+        (self.disk, self.is_rolled_back, self.is_damaged) = (Sim::default(), false, false);
+    }
+
+    /// Ends the process and flips a bit of the log. Of the last segment only the header is hit, since damage to the last frame
+    /// looks like a torn write.
+    pub(crate) fn flip_bit(&mut self) {
+        self.crash(Unsynced::Lost);
+        let mut segments: Vec<_> =
+            self.disk.files().into_iter().filter(|(path, _)| path.extension().unwrap() == "seg").collect();
+        let chosen = rand::random_range(0..segments.len());
+        let is_last = chosen + 1 == segments.len();
+        let (path, mut bytes) = segments.swap_remove(chosen);
+        let offset = rand::random_range(0..if is_last { 32 } else { bytes.len() });
+        bytes[offset] ^= 1 << rand::random_range(0..8);
+        self.disk.put(&path, bytes);
+        self.is_damaged = true;
+    }
+
+    /// Demands that the log is refused, and empties the disk as the error asks.
+    fn replace_damaged_disk(&mut self) {
+        let options = Options { disk: Arc::new(self.disk.clone()), ..Options::new(Arc::new(|_| ())) };
+        let error = Log::open_without_thread(Path::new("log"), options).err();
+        assert!(matches!(error, Some(OpenError::Corrupt { .. })), "a flipped bit was not noticed: {error:?}");
+        count("flipped bits");
+        self.lose_disk();
     }
 
     /// Ends the process and copies the disk. Returns the log of the copy.
@@ -205,7 +242,12 @@ impl Machine {
             observer: Arc::new(Unobserved),
             judge: Arc::new(|_, _| true),
             // A replica that was away for some seconds needs a snapshot.
-            tuning: Tuning { checkpoint_bytes: 16 << 10, max_log_behind: 16 << 10, ..Tuning::default() },
+            tuning: Tuning {
+                checkpoint_bytes: 16 << 10,
+                max_log_behind: 16 << 10,
+                balance_after: Duration::from_secs(10),
+                ..Tuning::default()
+            },
             fatal: Arc::new(move |group, reason| panic!("node {from}, group {group}: {reason}")),
             supervisor: Supervisor::new(move |reason| panic!("node {from}: {reason}")),
             shutdown: CancellationToken::new(),

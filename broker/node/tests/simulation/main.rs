@@ -124,7 +124,15 @@ fn the_promises_hold_under_faults() {
     assert!(failed.is_empty(), "seeds {failed:?} failed; COVEY_SEEDS={} replays the first", failed[0]);
     // A few other seeds may lack a rare fault.
     if seeds == SEEDS || seeds.count() >= 100 {
-        let faults = ["elections", "takeovers", "snapshots received", "lost disks", "disks rolled back"];
+        let faults = [
+            "elections",
+            "takeovers",
+            "snapshots received",
+            "lost disks",
+            "disks rolled back",
+            "flipped bits",
+            "spread leaders",
+        ];
         let checks = ["owed messages", "owed wills", "repeated deliveries", "retained copies"];
         for name in faults.into_iter().chain(checks) {
             assert!(total.contains_key(name), "the seeds had no {name}");
