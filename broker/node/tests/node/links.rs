@@ -1,18 +1,30 @@
-//! Links between the nodes of a test cluster that can be cut: each node reaches each other one through a relay of its own.
+//! Links between the nodes of a test cluster that can be cut or delayed: each node reaches each other one through a
+//! relay of its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::try_join;
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
 /// Ordinals of the node that connects and of the one that it connects to.
 type Link = (usize, usize);
+/// Time that bytes take in each direction of a link.
+type Delays = Mutex<BTreeMap<Link, Duration>>;
 
 /// The relays of a cluster. They end with the runtime of the test.
 pub(crate) struct Links {
     /// For each node, the port at which it reaches ordinal 0.
     pub(crate) ports: Vec<u16>,
     cuts: watch::Sender<BTreeSet<Link>>,
+    delays: Arc<Delays>,
 }
 
 impl Links {
@@ -20,18 +32,19 @@ impl Links {
     pub(crate) async fn start(port: u16, count: u16) -> Self {
         let ports: Vec<u16> = (1..=count).map(|node| port + node * count).collect();
         let cuts = watch::Sender::new(BTreeSet::new());
+        let delays = Arc::new(Delays::default());
         for (from, first) in ports.iter().enumerate() {
             for to in 0..count {
                 let listener = TcpListener::bind(("127.0.0.1", first + to)).await.unwrap();
-                let cuts = cuts.subscribe();
+                let (cuts, delays) = (cuts.subscribe(), delays.clone());
                 tokio::spawn(async move {
                     while let Ok((socket, _)) = listener.accept().await {
-                        tokio::spawn(relay(socket, port + to, (from, to.into()), cuts.clone()));
+                        tokio::spawn(relay(socket, port + to, (from, to.into()), cuts.clone(), delays.clone()));
                     }
                 });
             }
         }
-        Self { ports, cuts }
+        Self { ports, cuts, delays }
     }
 
     /// Lets nothing pass between two nodes. Neither is told: their connections stay open.
@@ -44,19 +57,60 @@ impl Links {
         self.cuts.send_modify(|cuts| cuts.extend([(from, to)]));
     }
 
+    /// Makes the bytes that two nodes send each other from now on take this time. They keep their order, so a long
+    /// delay for a moment stalls the connections as a lost TCP segment does.
+    pub(crate) fn delay(&self, one: usize, other: usize, each_way: Duration) {
+        self.delays.lock().extend([((one, other), each_way), ((other, one), each_way)]);
+    }
+
     /// Ends all cuts, and closes the connections that were cut.
     pub(crate) fn heal(&self) {
         self.cuts.send_modify(BTreeSet::clear);
     }
 }
 
-async fn relay(mut caller: TcpStream, port: u16, link: Link, mut cuts: watch::Receiver<BTreeSet<Link>>) {
+async fn relay(
+    mut caller: TcpStream,
+    port: u16,
+    link: Link,
+    mut cuts: watch::Receiver<BTreeSet<Link>>,
+    delays: Arc<Delays>,
+) {
     let Ok(mut called) = TcpStream::connect(("127.0.0.1", port)).await else { return };
     drop((caller.set_nodelay(true), called.set_nodelay(true)));
+    let ((from_caller, to_caller), (from_called, to_called)) = (caller.split(), called.split());
+    let calls = forward(from_caller, to_called, link, &delays);
+    let answers = forward(from_called, to_caller, link, &delays);
     tokio::select! {
         biased;
         _ = cuts.wait_for(|cuts| cuts.contains(&link)) => {}
-        _ = tokio::io::copy_bidirectional(&mut caller, &mut called) => return,
+        _ = try_join(calls, answers) => return,
     }
     drop(cuts.wait_for(|cuts| !cuts.contains(&link)).await);
+}
+
+/// Copies one direction of a connection up to its end. It reads on while bytes wait, so that delays do not add up.
+async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, link: Link, delays: &Delays) -> io::Result<()> {
+    let (sender, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
+    let read = async move {
+        let mut buffer = vec![0_u8; 8 << 10];
+        loop {
+            let count = from.read(&mut buffer).await?;
+            let due = Instant::now() + delays.lock().get(&link).copied().unwrap_or_default();
+            if count == 0 || sender.send((due, buffer[..count].to_vec())).await.is_err() {
+                return Ok::<(), io::Error>(());
+            }
+        }
+    };
+    let write = async move {
+        while let Some((due, bytes)) = waiting.recv().await {
+            // A timer would add up to a millisecond to a link without a delay.
+            if due > Instant::now() {
+                sleep_until(due).await;
+            }
+            to.write_all(&bytes).await?;
+        }
+        to.shutdown().await
+    };
+    try_join(read, write).await.map(drop)
 }

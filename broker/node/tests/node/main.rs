@@ -4,14 +4,19 @@
 
 mod bounds;
 mod client;
+mod failover;
+mod full_queue;
 mod links;
 mod lost_disk;
+mod one_shard;
 mod options;
 mod partitions;
 mod redelivery;
 mod resize;
 mod retained;
+mod routes;
 mod sessions;
 mod shard_links;
 mod shares;
+mod takeover;
 mod test_cluster;

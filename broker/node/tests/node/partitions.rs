@@ -1,5 +1,6 @@
-//! Links between nodes are cut and nodes die, while every message is counted.
+//! Links between nodes are cut or slow and nodes die, while every message is counted.
 
+use std::cell::Cell;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use covey_mqtt::session::{Message, Published, Session, Sessions};
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
 use futures::future::join_all;
+use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
 use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until};
@@ -163,7 +165,7 @@ async fn a_transient_session_that_outlives_a_lapse_of_its_lease_misses_nothing()
     let publish = async { cluster.admitted(0, "publisher").await.session.publish(message("jobs", "1"), None).await };
     let heal = async {
         // An election, and three leases.
-        tokio::time::sleep(Duration::from_secs(11)).await;
+        sleep(Duration::from_secs(11)).await;
         cluster.links().heal();
     };
     assert_eq!(tokio::join!(publish, heal).0, Published::Accepted);
@@ -237,4 +239,112 @@ async fn qos_2_arrives_once_over_the_death_of_the_node_of_its_subscriber() {
     cluster.stop(0).await;
     publish(&cluster, &mut publisher, 5..=6).await;
     count(&cluster, &mut workers, 6).await;
+}
+
+/// Publishers that send one job after the other at QoS 2.
+#[derive(Default)]
+struct Load {
+    completed: Cell<usize>,
+    is_over: Cell<bool>,
+}
+
+impl Load {
+    /// Runs beside the faults, and checks that each worker gets each job once and in order. Returns the time of each
+    /// job.
+    ///
+    /// Node 0 leads meta and node 1 the retained group, so jobs, deliveries and leases all need the link between the
+    /// two.
+    async fn run(&self, cluster: &TestCluster, faults: impl Future<Output = ()>) -> Vec<Duration> {
+        join_all([cluster.lead(GroupId::META, 0), cluster.lead(GroupId::RETAINED, 1)]).await;
+        let mut workers = workers(cluster, &[1]).await;
+        let publishing = async {
+            let streams = join_all([(0, 1), (1, 0), (2, 0)].map(|(shard, node)| self.stream(cluster, shard, node)));
+            let striking = async {
+                self.progress().await;
+                faults.await;
+                self.is_over.set(true);
+            };
+            let (times, ()) = tokio::join!(streams, striking);
+            let last = client("closer", 0, &[0]).publish(cluster, message("jobs", "last"), 1).await;
+            assert_eq!(last, Published::Accepted);
+            times
+        };
+        let taking = join_all(workers.iter_mut().map(|worker| worker.take_until(cluster, "last")));
+        let (times, _) = tokio::join!(Box::pin(publishing), taking);
+        for worker in &workers {
+            for (shard, of_stream) in times.iter().enumerate() {
+                let prefix = format!("{shard}:");
+                let taken = worker.taken.iter().filter_map(|payload| payload.strip_prefix(prefix.as_str()));
+                let expected: Vec<String> = (0..of_stream.len()).map(|number| number.to_string()).collect();
+                assert_eq!(taken.collect::<Vec<_>>(), expected, "jobs of the publisher in shard {shard}");
+            }
+        }
+        times.concat()
+    }
+
+    /// All jobs have the same packet id: a PUBLISH or PUBREL that takes effect late would double or drop one.
+    async fn stream(&self, cluster: &TestCluster, shard: usize, node: usize) -> Vec<Duration> {
+        let (mut publisher, mut times) = (client("publisher", shard, &[node]), Vec::new());
+        while !self.is_over.get() {
+            let began = Instant::now();
+            let next = Message { retain: true, ..message("jobs", &format!("{shard}:{}", times.len())) };
+            assert_eq!(publisher.publish(cluster, next, 1).await, Published::Accepted);
+            publisher.release(cluster, 1).await;
+            times.push(began.elapsed());
+            self.completed.set(self.completed.get() + 1);
+        }
+        times
+    }
+
+    /// Waits for more jobs than can be under way at a time.
+    async fn progress(&self) {
+        let next = self.completed.get() + 4;
+        until("jobs are completed", || self.completed.get() >= next).await;
+    }
+}
+
+/// Each cut loses what is on its way, and ends with a reset of the connections.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn qos_2_arrives_once_and_in_order_while_a_link_flaps() {
+    let (cluster, load) = (cluster().await, Load::default());
+    let flapping = async {
+        for down in [50, 300, 20, 1000, 100, 500, 20, 300].map(Duration::from_millis) {
+            cluster.links().cut(0, 1);
+            sleep(down).await;
+            cluster.links().heal();
+            load.progress().await;
+        }
+    };
+    let times = Box::pin(load.run(&cluster, flapping)).await;
+    let held_up = times.iter().filter(|time| **time >= Duration::from_millis(250)).count();
+    assert!(held_up >= 4, "the four long cuts have held up only {held_up} jobs");
+}
+
+/// Adds 200 ms to the round trips between node 0 and these nodes, for longer than a lease, with some stalls.
+async fn delay_links(others: &[usize]) {
+    let (cluster, load) = (cluster().await, Load::default());
+    let delaying = async {
+        for _ in 0..3 {
+            for (each_way, lasts) in [(400, 100), (100, 1000)] {
+                for other in others {
+                    cluster.links().delay(0, *other, Duration::from_millis(each_way));
+                }
+                sleep(Duration::from_millis(lasts)).await;
+            }
+        }
+        load.progress().await;
+    };
+    let times = Box::pin(load.run(&cluster, delaying)).await;
+    let delayed = times.iter().filter(|time| **time >= Duration::from_millis(200)).count();
+    assert!(delayed >= 3, "only {delayed} jobs were delayed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn qos_2_arrives_once_and_in_order_over_a_link_that_is_slow_and_stalls() {
+    Box::pin(delay_links(&[1])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn qos_2_arrives_once_and_in_order_while_all_links_of_the_meta_leader_are_slow() {
+    Box::pin(delay_links(&[1, 2])).await;
 }

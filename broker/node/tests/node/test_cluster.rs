@@ -14,7 +14,9 @@ use covey_contract::{names, proto};
 use covey_log::marker::{Directory, Expected};
 use covey_log::segment::{Log, Options};
 use covey_mqtt::session::{ConnectRequest, Connected, Delivery, Event, Message, Session, Sessions, Subscription};
-use covey_node::{Identity, Membership, Node, NodeSessions, Observer, StartOptions, peer_services, recover, start};
+use covey_node::{
+    Identity, Membership, Node, NodeSession, NodeSessions, Observer, StartOptions, peer_services, recover, start,
+};
 use covey_peer::{Pool, Role, Tls, serve};
 use covey_raft::Tuning;
 use covey_supervise::Supervisor;
@@ -327,8 +329,13 @@ impl TestCluster {
     /// Connects as a client does that is told 0x88 by a node whose lease has lapsed for a moment: on a busy machine that
     /// happens while groups change their voters.
     pub(crate) async fn admitted(&self, ordinal: usize, client: &str) -> Connected<impl Session + use<>> {
+        self.admit(ordinal, request(client, 600)).await
+    }
+
+    /// Connects with any request, as [`admitted`](Self::admitted) does.
+    pub(crate) async fn admit(&self, ordinal: usize, request: ConnectRequest) -> Connected<NodeSession> {
         for _ in 0..40 {
-            match self.sessions(ordinal).connect(request(client, 600)).await {
+            match self.sessions(ordinal).connect(request.clone()).await {
                 Err(ReasonCode::ServerUnavailable) => tokio::time::sleep(Duration::from_millis(500)).await,
                 connected => return connected.unwrap(),
             }

@@ -1,9 +1,11 @@
 //! Process tests of the whole program: `covey local` and the brokers that it runs.
 
 mod access;
+mod access_files;
 mod alerts;
 mod bench;
 mod budget;
+mod by_hand;
 mod certificates;
 mod crash;
 mod disk;
@@ -23,14 +25,18 @@ mod quickstart;
 mod recovery;
 mod rotation;
 mod shares;
+mod slow;
 mod sql;
+mod start_order;
 mod storm;
 mod tokens;
+mod two_processes;
 mod users;
 
 use std::path::{Path, PathBuf};
 
 use covey_tests::Result;
+use covey_tests::local::Local;
 use tempfile::TempDir;
 
 /// Returns the path of the example in the README.
@@ -76,4 +82,19 @@ fn manifest(folder: &Folder, replicas: u32) -> Result<PathBuf> {
     let path = folder.path().join("cluster.yaml");
     std::fs::write(&path, text.replace("replicas: 3", &format!("replicas: {replicas}")))?;
     Ok(path)
+}
+
+/// Returns the value of a series of a broker, named with its labels; `None` if the broker does not answer or lacks it.
+async fn metric(local: &Local, ordinal: usize, series: &str) -> Option<u64> {
+    let text = local.metrics(ordinal).await.ok()?;
+    text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// Returns the sum of a series over all brokers.
+async fn total(local: &Local, series: &str) -> Option<u64> {
+    let mut sum = 0;
+    for ordinal in 0..local.addresses().len() {
+        sum += metric(local, ordinal, series).await?;
+    }
+    Some(sum)
 }

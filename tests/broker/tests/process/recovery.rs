@@ -14,7 +14,7 @@ use super::{folder, quickstart};
 const LIMIT: Duration = Duration::from_mins(1);
 
 /// Returns a log index of each group of a broker.
-async fn indexes(local: &Local, ordinal: usize, metric: &str) -> Option<BTreeMap<String, u64>> {
+pub(crate) async fn indexes(local: &Local, ordinal: usize, metric: &str) -> Option<BTreeMap<String, u64>> {
     let text = local.metrics(ordinal).await.ok()?;
     let lines = text.lines().filter_map(|line| line.strip_prefix(metric)?.rsplit_once(' '));
     lines.map(|(group, index)| Some((group.to_owned(), index.parse().ok()?))).collect()

@@ -24,7 +24,7 @@ use crate::{Folder, folder};
 pub(super) const BROKERS: [usize; 3] = [0, 1, 2];
 
 /// Sessions expire sooner than a clock jumps.
-const MANIFEST: &str = "
+pub(super) const MANIFEST: &str = "
 apiVersion: covey.io/v1alpha1
 kind: MqttCluster
 metadata: {name: prod}
@@ -56,6 +56,8 @@ pub(super) enum Switch {
     ClockOffset,
     /// Peer port of the broker with this ordinal: what is sent to it is lost.
     LostTo(usize),
+    /// Not 0: no host name resolves.
+    NoNames,
 }
 
 /// A running cluster.
@@ -122,6 +124,7 @@ impl Cluster {
             Switch::SyncDelay => 2,
             Switch::ClockOffset => 3,
             Switch::LostTo(other) => 4 + u64::try_from(other)?,
+            Switch::NoNames => 7,
         };
         Ok(self.switches[broker].write_all_at(&value.to_ne_bytes(), position * 8)?)
     }

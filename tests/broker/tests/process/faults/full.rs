@@ -1,5 +1,6 @@
 //! Volumes that are really full, on all brokers at once: by queues up to the reserve, and by a foreign file to the last byte.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -15,6 +16,8 @@ use super::cluster::{BROKERS, Cluster};
 use super::ledger::Ledger;
 use super::load::durable;
 use super::{LIMIT, setting};
+use crate::recovery::indexes;
+use crate::total;
 
 /// Size of a volume in MiB.
 const VOLUME: u64 = 512;
@@ -133,6 +136,30 @@ async fn fill_all(cluster: &Cluster, free: u64) -> Result<()> {
     Ok(())
 }
 
+/// Waits until every group of every broker has written a checkpoint with all queued messages to the state store.
+async fn wait_for_checkpoints(cluster: &Cluster, messages: u64) -> Result<()> {
+    let local = &cluster.local;
+    // Gauges are sampled every 2 s. The indexes of a leader are as new as its count of queued messages.
+    let are_counted = async || total(local, "mqtt_broker_queued_messages").await.filter(|queued| *queued >= messages);
+    until("the gauges have all messages", LIMIT, are_counted).await?;
+    let mut applied: BTreeMap<String, u64> = BTreeMap::new();
+    for broker in BROKERS {
+        for (group, index) in indexes(local, broker, "mqtt_broker_raft_applied_index").await.context("no metrics")? {
+            let highest = applied.entry(group).or_default();
+            *highest = index.max(*highest);
+        }
+    }
+    ensure!(!applied.is_empty(), "no group has an applied index");
+    for broker in BROKERS {
+        let has_all = async || {
+            let written = indexes(local, broker, "mqtt_broker_raft_snapshot_index").await?;
+            applied.iter().all(|(group, index)| written.get(group) >= Some(index)).then_some(())
+        };
+        until(&format!("broker {broker} has checkpoints up to {applied:?}"), LIMIT, has_all).await?;
+    }
+    Ok(())
+}
+
 async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
     cluster.set_reserve(25).await?;
     fill_all(cluster, RESERVE * 9 / 4).await?;
@@ -140,8 +167,10 @@ async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
     let mut backlog = Backlog::new(cluster).await?;
     backlog.fill().await?;
     cluster.says(0, "the volume is nearly full").await?;
-    // Longer than the interval of checkpoints, so that the queues are in the state store.
-    sleep(Duration::from_secs(setting("COVEY_TEST_FULL_SECONDS")?.unwrap_or(20))).await;
+    wait_for_checkpoints(cluster, backlog.ledgers.iter().map(|ledger| ledger.acknowledged).sum()).await?;
+    if let Some(seconds) = setting("COVEY_TEST_FULL_SECONDS")? {
+        sleep(Duration::from_secs(seconds)).await;
+    }
     ensure!(processes == BROKERS.map(|broker| cluster.local.running(broker).ok()), "a broker has ended");
     backlog.drain().await?;
     backlog.resume().await?;

@@ -7,7 +7,9 @@ mod fault;
 mod full;
 mod ledger;
 mod load;
+mod names;
 mod soak;
+mod versions;
 
 use std::time::Duration;
 

@@ -6,6 +6,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <netdb.h>
 #include <netinet/in.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -19,7 +20,7 @@
 #include <unistd.h>
 
 struct switches {
-  _Atomic int64_t hits, sync_error, sync_delay_ms, clock_offset_s, lost_ports[3];
+  _Atomic int64_t hits, sync_error, sync_delay_ms, clock_offset_s, lost_ports[3], no_names;
 };
 
 static struct switches none, *switches = &none;
@@ -59,6 +60,15 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     switches->hits++;
   }
   return result;
+}
+
+int getaddrinfo(const char *name, const char *service, const struct addrinfo *hints, struct addrinfo **found) {
+  if (switches->no_names) {
+    switches->hits++;
+    return EAI_NONAME;
+  }
+  __typeof__(getaddrinfo) *real = dlsym(RTLD_NEXT, "getaddrinfo");
+  return real(name, service, hints, found);
 }
 
 // Returns whether what is written to the socket is lost. The writer gets no error, as behind a firewall that drops packets.

@@ -54,12 +54,12 @@ impl Usage {
         }
     }
 
-    /// Fails if this is much more than `warm`. The log is purged at 256 MiB, in segments of 16 MiB, and takes up to twice its size
-    /// in memory. The other slack is for the caches and the deleted rows of the state store, and for clients that are all on one broker.
+    /// Fails if this is much more than `warm`. The log is purged at 256 MiB, in segments of 16 MiB, and two segments take up to twice
+    /// their size in memory. The other slack is for the caches and the deleted rows of the state store, and for clients that are all on one broker.
     fn is_near(self, warm: Self) -> Result<()> {
         let logged = self.log_mib.saturating_sub(warm.log_mib);
         let is_near = self.log_mib <= 384
-            && self.resident_mib <= warm.resident_mib + 2 * logged + 64
+            && self.resident_mib <= warm.resident_mib + 2 * logged.min(32) + 64
             && self.disk_mib <= warm.disk_mib + logged + 128
             && self.open_files <= warm.open_files + 64;
         ensure!(is_near, "{self:?} at the end, {warm:?} after the warm-up");

@@ -1,0 +1,70 @@
+//! Three nodes with one shard and known leaders, and requests of clients with a deadline.
+
+use std::time::Duration;
+
+use covey_codec::ReasonCode;
+use covey_contract::config::Config;
+use covey_mqtt::session::{Connected, Ended, Message, Published, Session, Subscription};
+use covey_node::{DurableTotals, Durables};
+use covey_types::{GroupId, ShardId};
+use futures::future::join_all;
+
+use crate::test_cluster::{TestCluster, receive, text, until, within};
+
+/// The shard of all sessions.
+pub(crate) const SHARD: GroupId = GroupId::shard(ShardId::new(0));
+
+/// Returns three nodes with links. Node 2 leads the shard, node 0 the other groups.
+pub(crate) async fn cluster(configure: impl FnOnce(&mut Config)) -> TestCluster {
+    let starting = TestCluster::with_links(|config| {
+        config.cluster.shards = 1;
+        configure(config);
+    });
+    let cluster = Box::pin(starting).await;
+    until("the versions are known", || (0..3).all(|ordinal| cluster.node(ordinal).is_format_level_current())).await;
+    let leaders = [(GroupId::META, 0), (GroupId::RETAINED, 0), (SHARD, 2)];
+    join_all(leaders.map(|(group, ordinal)| cluster.lead(group, ordinal))).await;
+    cluster
+}
+
+/// Makes nodes keep their clients over a lapse of their lease. Not for a test that stops a node: a lease that has
+/// lapsed returns only when the epoch of that node is over.
+pub(crate) fn keep_clients(config: &mut Config) {
+    config.fence.close_clients_after = Duration::from_mins(1);
+}
+
+/// Returns what the leader of the shard has applied; `None` while no running node leads it.
+pub(crate) fn totals(cluster: &TestCluster) -> Option<Durables> {
+    let leader = cluster.nodes.iter().flatten().find(|running| running.node.leads(SHARD))?;
+    Some(DurableTotals::default().read(&leader.node))
+}
+
+/// Waits until all queues together hold this many messages.
+pub(crate) async fn until_queued(cluster: &TestCluster, count: usize) {
+    let what = format!("{count} messages are queued");
+    until(&what, || totals(cluster).is_some_and(|totals| totals.queued == count)).await;
+}
+
+pub(crate) async fn subscribe(session: &impl Session, wanted: Subscription) {
+    assert_eq!(within("SUBACK", session.subscribe(vec![wanted])).await, [ReasonCode::GrantedQos1]);
+}
+
+pub(crate) async fn unsubscribe(session: &impl Session, filter: &str) {
+    within("UNSUBACK", session.unsubscribe(vec![text(filter)])).await;
+}
+
+pub(crate) async fn publish(session: &impl Session, message: Message) -> Published {
+    within("PUBACK", session.publish(message, None)).await
+}
+
+/// Breaks the connection of a durable session, and waits until that is committed.
+pub(crate) async fn disconnect(session: &impl Session) {
+    within("the end is committed", session.end(Ended { drop_will: false, expiry: None }).unwrap()).await;
+}
+
+/// Receives the next delivery and acknowledges it. Returns its payload.
+pub(crate) async fn take(connected: &mut Connected<impl Session>) -> String {
+    let (payload, packet) = receive(connected).await;
+    connected.session.acknowledge(packet);
+    payload
+}

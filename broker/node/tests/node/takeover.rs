@@ -1,0 +1,116 @@
+//! Connections on several nodes that compete for one client id.
+
+use covey_codec::{PacketId, QoS};
+use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::sync::mpsc::Receiver;
+
+use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take};
+use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until, within};
+
+const BROKEN: Ended = Ended { drop_will: false, expiry: None };
+
+/// Waits until a connection is closed, and returns why.
+async fn closed(events: &mut Receiver<Event>) -> Close {
+    loop {
+        let event = within("the connection is closed", events.recv()).await;
+        if let Event::Close(why) = event.expect("the events ended without a reason") {
+            return why;
+        }
+    }
+}
+
+/// Lets 100 connections on three nodes claim a session that has a subscription and a queued message.
+async fn race(cluster: &TestCluster, publisher: &impl Session, wanted: ConnectRequest) {
+    let client = wanted.client_id.as_str();
+    let former = cluster.admitted(0, client).await;
+    subscribe(&former.session, filter(client)).await;
+    disconnect(&former.session).await;
+    assert_eq!(publish(publisher, message(client, "queued")).await, Published::Accepted);
+
+    let all = join_all((0..100).map(|number| cluster.admit(number % 3, wanted.clone()))).await;
+    assert!(all.iter().all(|connected| connected.session_present != wanted.clean_start), "{client}");
+    let open = || all.iter().filter(|connected| !connected.events.is_closed()).count();
+    until("at most one connection is open", || open() <= 1).await;
+    let (losers, mut winners): (Vec<_>, Vec<_>) = all.into_iter().partition(|connected| connected.events.is_closed());
+    assert_eq!(winners.len(), 1, "{client}");
+    for mut loser in losers {
+        assert_eq!(closed(&mut loser.events).await, Close::TakenOver, "{client}");
+        loser.session.end(BROKEN);
+    }
+
+    // The ends of the losers take nothing from the winner.
+    let winner = &mut winners[0];
+    if wanted.clean_start {
+        assert_eq!(publish(publisher, message(client, "unwanted")).await, Published::NoMatchingSubscribers);
+        subscribe(&winner.session, filter(client)).await;
+    } else {
+        assert_eq!(take(winner).await, "queued");
+    }
+    assert_eq!(publish(publisher, message(client, "live")).await, Published::Accepted, "{client}");
+    assert_eq!(take(winner).await, "live", "{client}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_a_hundred_connects_with_one_client_id_one_wins_and_the_others_are_taken_over() {
+    let cluster = one_shard::cluster(keep_clients).await;
+    let publisher = cluster.admitted(1, "publisher").await;
+    for (client, clean_start, expiry) in [("resumed", false, 600), ("clean", true, 600), ("transient", true, 0)] {
+        let wanted = ConnectRequest { clean_start, ..request(client, expiry) };
+        Box::pin(race(&cluster, &publisher.session, wanted)).await;
+    }
+}
+
+/// The task of the first connection runs late, as on a busy node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_is_taken_over_twice_before_it_is_registered_is_closed() {
+    let cluster = one_shard::cluster(keep_clients).await;
+    cluster.all_serve().await;
+    let mut first = Box::pin(cluster.sessions(1).connect(request("worker", 600)));
+    assert!(first.as_mut().now_or_never().is_none(), "the claim is on its way");
+    let mut second = cluster.admitted(1, "worker").await;
+    assert!(second.session_present, "the first claim is committed");
+    let _third = cluster.admitted(0, "worker").await;
+    assert_eq!(closed(&mut second.events).await, Close::TakenOver);
+    // A refusal is right as well.
+    if let Ok(mut first) = within("CONNACK", first).await {
+        second.session.end(BROKEN);
+        assert_eq!(closed(&mut first.events).await, Close::TakenOver);
+    }
+}
+
+/// The node of the old connection keeps its epoch, so it is the shard that has to refuse the requests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_is_taken_over_while_its_node_is_cut_off_cannot_change_the_session_any_more() {
+    let cluster = one_shard::cluster(keep_clients).await;
+    let job = |payload: &str| Message { qos: QoS::ExactlyOnce, ..message("jobs", payload) };
+    let unreleased = PacketId::new(1).unwrap();
+    let mut old = cluster.admit(1, request("worker", 600)).await;
+    within("SUBACK", old.session.subscribe(vec![Subscription { qos: QoS::ExactlyOnce, ..filter("jobs") }])).await;
+    assert_eq!(within("PUBREC", old.session.publish(job("first"), Some(unreleased))).await, Published::Accepted);
+    let (first, packet) = receive(&mut old).await;
+
+    cluster.links().cut(1, 0);
+    cluster.links().cut(1, 2);
+    let mut new = cluster.admitted(0, "worker").await;
+    assert_eq!(receive(&mut new).await, (first, packet));
+    assert!(old.events.is_empty(), "the old connection has not learnt of the takeover");
+    let mut answers = FuturesUnordered::new();
+    answers.push(old.session.publish(job("late"), PacketId::new(2)).map(|_| "PUBREC").boxed());
+    answers.push(old.session.received(packet).map(|_| "PUBREL").boxed());
+    answers.push(old.session.release(unreleased).map(|_| "PUBCOMP").boxed());
+    answers.push(old.session.unsubscribe(vec![text("jobs")]).map(|_| "UNSUBACK").boxed());
+    assert_eq!(answers.next().now_or_never(), None);
+
+    cluster.links().heal();
+    assert_eq!(closed(&mut old.events).await, Close::TakenOver);
+    // The shard answers the calls of a node in order, so it has judged those of the old connection before this claim.
+    let publisher = cluster.admitted(1, "publisher").await;
+    assert_eq!(answers.next().now_or_never(), None);
+    assert_eq!(publish(&publisher.session, message("jobs", "last")).await, Published::Accepted);
+    assert_eq!(receive(&mut new).await.0, "last");
+    assert!(within("PUBCOMP", new.session.release(unreleased)).await, "the packet id was still in use");
+    assert_eq!(answers.next().now_or_never(), None);
+}

@@ -1,0 +1,53 @@
+//! A rollout from an earlier build to this one and back, under load.
+//!
+//! `COVEY_TEST_FORMER_BINARY` names the earlier build, which must have the same formats. Without it the test is one rolling restart.
+
+use std::path::{Path, PathBuf};
+
+use covey_contract::config::Config;
+use covey_tests::Result;
+use covey_tests::local::{Local, binary, free_port};
+use tokio::process::Command;
+
+use super::cluster::{BROKERS, MANIFEST};
+use super::load::Load;
+use crate::by_hand::{Broker, kill_and_keep_down};
+use crate::folder;
+
+fn start(local: &Local, program: &Path, ordinal: usize) -> Result<Broker> {
+    let file = local.config(ordinal);
+    Broker::start_from(program, &Config::load(&file)?, &file, ordinal)
+}
+
+/// Replaces one broker after the other by `program`. A broker that stops hands its groups over, so both builds lead.
+async fn roll(local: &Local, load: &Load, brokers: &mut [Broker], program: &Path) -> Result<()> {
+    for ordinal in BROKERS {
+        brokers[ordinal].stop().await?;
+        load.flows().await?;
+        brokers[ordinal] = start(local, program, ordinal)?;
+        brokers[ordinal].becomes_ready(local, ordinal).await?;
+        load.flows().await?;
+        brokers.iter_mut().try_for_each(Broker::still_runs)?;
+        println!("broker {ordinal} runs {}; {}", program.display(), load.counts());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_acknowledged_message_is_lost_in_a_rollout_from_an_earlier_build_and_back() -> Result<()> {
+    let named = std::env::var_os("COVEY_TEST_FORMER_BINARY").map(PathBuf::from);
+    let former = named.clone().map_or_else(binary, Ok)?;
+    let folder = folder().await?;
+    let [manifest, data] = ["cluster.yaml", "data"].map(|name| folder.path().join(name));
+    std::fs::write(&manifest, MANIFEST)?;
+    let local = Local::start_by(Command::new(&former), &manifest, &data, free_port()?).await?;
+    let _no_restart = kill_and_keep_down(&local, &BROKERS).await?;
+    let mut brokers = BROKERS.into_iter().map(|ordinal| start(&local, &former, ordinal)).collect::<Result<Vec<_>>>()?;
+    let load = Load::new(local.addresses()).await?;
+    let rollouts = async {
+        roll(&local, &load, &mut brokers, &binary()?).await?;
+        if named.is_some() { roll(&local, &load, &mut brokers, &former).await } else { Ok(()) }
+    };
+    Box::pin(load.during(rollouts)).await?;
+    local.crash().await
+}
