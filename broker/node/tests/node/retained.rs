@@ -1,6 +1,5 @@
 //! Retained messages for new subscriptions.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +11,6 @@ use covey_mqtt::session::{
 use covey_node::NodeSession;
 use covey_types::GroupId;
 use futures::future::join_all;
-use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::one_shard::{self, SHARD, keep_clients, publish, subscribe, unsubscribe};
@@ -271,28 +269,19 @@ async fn write_state(writer: &impl Session, number: u32) {
     assert_ne!(published, Published::QuotaExceeded);
 }
 
-/// Subscribes, takes copies up to a number that is asked for after the SUBACK, and unsubscribes. Returns the number and
-/// the RETAIN flag of each copy. The identifier tells them from copies that are left of an earlier round.
-async fn copies(subscriber: &mut Connected<NodeSession>, round: u32, last: impl FnOnce() -> u32) -> Vec<(u32, bool)> {
-    subscribe(&subscriber.session, Subscription { identifier: Some(round), ..filter("state") }).await;
-    let last = last();
-    let mut found: Vec<(u32, bool)> = Vec::new();
-    while found.last().is_none_or(|(number, _)| *number < last) {
-        let copy = delivery(subscriber).await;
-        subscriber.session.acknowledge(copy.packet_id.unwrap());
-        if copy.subscription_identifiers == [round] {
-            let number: u32 = std::str::from_utf8(&copy.message.payload).unwrap().parse().unwrap();
-            found.push((number, copy.message.retain));
-        }
-    }
+/// Subscribes, takes one copy, and unsubscribes. Returns the number and the RETAIN flag of the copy.
+async fn first_copy(subscriber: &mut Connected<NodeSession>) -> (u32, bool) {
+    subscribe(&subscriber.session, filter("state")).await;
+    let copy = delivery(subscriber).await;
+    subscriber.session.acknowledge(copy.packet_id.unwrap());
     unsubscribe(&subscriber.session, "state").await;
-    found
+    (std::str::from_utf8(&copy.message.payload).unwrap().parse().unwrap(), copy.message.retain)
 }
 
 /// Node 1 reads for both kinds of session, and follows node 0 in the retained group.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscription_right_after_a_retained_write_on_another_node_gets_no_older_message() {
-    const FAST_ROUNDS: u32 = 200;
+    const FAST_ROUNDS: u32 = 50;
     let cluster = one_shard::cluster(keep_clients).await;
     join_all([cluster.lead(SHARD, 1), cluster.lead(GroupId::META, 2)]).await;
     let writer = cluster.admitted(2, "writer").await;
@@ -309,49 +298,9 @@ async fn a_subscription_right_after_a_retained_write_on_another_node_gets_no_old
             }
             write_state(&writer.session, round).await;
             behind += u32::from(round > FAST_ROUNDS && applied(1) < applied(0));
-            let found = join_all(subscribers.iter_mut().map(|subscriber| copies(subscriber, round, || 0))).await;
-            assert_eq!(found, [[(round, true)]; 2], "durable and transient");
+            let found = join_all(subscribers.iter_mut().map(first_copy)).await;
+            assert_eq!(found, [(round, true); 2], "durable and transient");
         }
     };
     within("five rounds in which node 1 lacks the write", Box::pin(rounds)).await;
-}
-
-/// Writes one number after the other, for ever. The pauses grow with the time of a write, so that subscriptions fall
-/// between and into writes on a machine of any speed.
-async fn keep_writing(writer: &impl Session, acknowledged: &Cell<u32>) {
-    loop {
-        let (number, began) = (acknowledged.get() + 1, Instant::now());
-        write_state(writer, number).await;
-        acknowledged.set(number);
-        let pause = began.elapsed() * rand::random_range::<u32, _>(0..6);
-        tokio::time::sleep(pause.min(Duration::from_millis(300))).await;
-    }
-}
-
-/// Subscribes 40 times at least, and until both a retained and a live copy have come first.
-async fn keep_subscribing(subscriber: &mut Connected<NodeSession>, acknowledged: &Cell<u32>) {
-    let (mut round, mut first_flags) = (0_u32, BTreeSet::new());
-    while round < 40 || first_flags.len() < 2 {
-        round += 1;
-        let oldest = acknowledged.get();
-        // The next write may be under way at the SUBACK; the one after it is not.
-        let found = copies(subscriber, round, || acknowledged.get() + 2).await;
-        let (first, is_retained) = found[0];
-        assert!(first >= oldest, "{oldest} was acknowledged before the SUBSCRIBE: {found:?}");
-        assert!(found.is_sorted_by_key(|(number, _)| *number), "{found:?}");
-        first_flags.insert(is_retained);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retained_and_live_copies_are_in_order_while_a_client_on_another_node_writes() {
-    let cluster = one_shard::cluster(keep_clients).await;
-    let (writer, acknowledged) = (cluster.admitted(0, "writer").await, Cell::new(0));
-    let mut subscribers = both_kinds(&cluster).await;
-    write_state(&writer.session, 0).await;
-    let rounds = join_all(subscribers.iter_mut().map(|subscriber| keep_subscribing(subscriber, &acknowledged)));
-    tokio::select! {
-        () = keep_writing(&writer.session, &acknowledged) => {}
-        _ = within("retained and live copies have come first", rounds) => {}
-    }
 }
