@@ -109,12 +109,13 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let StartOptions { config, identity, log, dir, pool, observer, judge, tuning, fatal, supervisor, shutdown } =
             options;
         let (states, leaders, inputs) = applied_states(&config);
+        let format_level = FormatLevel::default();
         let channels: Arc<dyn Channels> = Arc::new(pool.clone());
         let (id, balance_after) = (identity.node(), tuning.balance_after);
         let raft = RaftGroups::start(covey_raft::Options {
             node: id,
             dir,
-            machines: machines(&states, log.clone()),
+            machines: machines(&states, log.clone(), &format_level),
             log,
             timing: config.raft.clone(),
             tuning,
@@ -127,7 +128,6 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         .await?;
         let tasks = Tasks::new(supervisor, shutdown);
         let (grantor, requests) = mpsc::channel(1024);
-        let format_level = FormatLevel::default();
         let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor);
         let node = Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build();
@@ -157,13 +157,14 @@ fn applied_states(config: &Config) -> (States, Vec<mpsc::UnboundedSender<Inbound
 }
 
 /// Returns the state machine of each group.
-fn machines(states: &States, log: Log) -> Vec<(GroupId, Box<dyn StateMachine>)> {
+fn machines(states: &States, log: Log, format_level: &FormatLevel) -> Vec<(GroupId, Box<dyn StateMachine>)> {
     let mut machines: Vec<(GroupId, Box<dyn StateMachine>)> = vec![
         (GroupId::META, Box::new(MetaMachine::new(states.meta.clone(), move || log.write_postponed()))),
         (GroupId::RETAINED, Box::new(RetainedMachine(states.retained.clone()))),
     ];
     for (number, state) in (0..).zip(&states.shards) {
-        machines.push((GroupId::shard(ShardId::new(number)), Box::new(ShardMachine(state.clone()))));
+        let machine = ShardMachine { replica: state.clone(), format_level: format_level.clone() };
+        machines.push((GroupId::shard(ShardId::new(number)), Box::new(machine)));
     }
     machines
 }

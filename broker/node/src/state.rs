@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::channel::tell;
 use super::clock;
-use super::membership::Roster;
+use super::membership::{FormatLevel, Roster};
 
 /// Writes rows of `covey-core` into the runtime's batch.
 struct RowsAdapter<'a>(&'a mut Rows);
@@ -80,24 +80,30 @@ impl ShardReplica {
 
 /// Applies entries to a [`ShardReplica`].
 #[derive(Debug)]
-pub(super) struct ShardMachine(pub Arc<ShardReplica>);
+pub(super) struct ShardMachine {
+    pub replica: Arc<ShardReplica>,
+    /// Gets the level of the shard. After a restart its wills are published before the members have reported theirs, and must have
+    /// their exactly-once keys.
+    pub format_level: FormatLevel,
+}
 
 impl StateMachine for ShardMachine {
     fn apply(&mut self, _index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
         let entry = Entry::decode(command).map_err(unreadable)?;
-        let outcomes: Vec<Outcome> = self.0.state.lock().apply(entry, &mut RowsAdapter(rows));
+        let outcomes: Vec<Outcome> = self.replica.state.lock().apply(entry, &mut RowsAdapter(rows));
         Ok(covey_core::encode(&outcomes).into())
     }
 
     fn on_readable(&mut self) {
         let effects = {
-            let mut state = self.0.state.lock();
-            self.0.index_bytes.store(state.index_bytes(), Ordering::Relaxed);
+            let mut state = self.replica.state.lock();
+            self.replica.index_bytes.store(state.index_bytes(), Ordering::Relaxed);
+            self.format_level.raise_to(state.format_level());
             state.take_effects()
         };
         // The lock of the state orders this after `set_led`.
-        if !effects.is_empty() && self.0.is_led.load(Ordering::Relaxed) {
-            tell(&self.0.effects, effects);
+        if !effects.is_empty() && self.replica.is_led.load(Ordering::Relaxed) {
+            tell(&self.replica.effects, effects);
         }
     }
 
@@ -106,7 +112,7 @@ impl StateMachine for ShardMachine {
     }
 
     fn row_bytes(&self) -> Option<u64> {
-        Some(self.0.state.lock().row_bytes())
+        Some(self.replica.state.lock().row_bytes())
     }
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
@@ -116,7 +122,7 @@ impl StateMachine for ShardMachine {
         let but_bodies = rows.filter(|(key, _)| !shard::ShardState::is_body(key));
         let state = shard::ShardState::restore(but_bodies.map(|(key, value)| (key.to_vec(), value.to_vec())));
         failure.map_or(Ok(()), Err)?;
-        *self.0.state.lock() = state.map_err(unreadable)?;
+        *self.replica.state.lock() = state.map_err(unreadable)?;
         self.on_readable();
         Ok(())
     }
@@ -267,6 +273,20 @@ impl StateMachine for RetainedMachine {
 mod tests {
     use super::*;
 
+    fn shard_machine() -> ShardMachine {
+        ShardMachine { replica: ShardReplica::new().0, format_level: FormatLevel::default() }
+    }
+
+    #[test]
+    fn the_level_of_a_shard_counts_before_the_members_have_reported() {
+        let (mut machine, level) = (shard_machine(), FormatLevel::ORDERED_CLAIMS);
+        let upgrade = Entry { time: 0, operations: vec![shard::Operation::Upgrade { level }] };
+        machine.apply(1, &upgrade.encode(), &mut Rows::new()).unwrap();
+        assert!(!machine.format_level.is_at_least(FormatLevel::RETAINED_KEYS));
+        machine.on_readable();
+        assert!(machine.format_level.is_at_least(level) && !machine.format_level.is_at_least(level + 1));
+    }
+
     /// A node that was away proposes with the time of the last entry that it knows.
     #[test]
     fn group_time_follows_the_entries_and_runs_on_between_them() {
@@ -282,7 +302,7 @@ mod tests {
     #[test]
     fn an_entry_that_cannot_be_read_is_an_error_and_changes_nothing() {
         let machines: [Box<dyn StateMachine>; 3] = [
-            Box::new(ShardMachine(ShardReplica::new().0)),
+            Box::new(shard_machine()),
             Box::new(MetaMachine::new(MetaReplica::new(), || ())),
             Box::new(RetainedMachine(RetainedReplica::new(1 << 20))),
         ];

@@ -1,4 +1,5 @@
-//! The format level of the cluster: which entries all members can apply. A node learns it from their reports after each start.
+//! The format level of the cluster: which entries all members can apply. After each start a node learns it from their reports, and
+//! until then from the levels that its shards have stored.
 //!
 //! Invariant: a node proposes an entry of a level only after every member has run a version that reads it. An earlier
 //! version would end at such an entry, or apply it differently. The level never falls, since there is no downgrade.
@@ -47,6 +48,11 @@ impl FormatLevel {
         self.get() >= level
     }
 
+    /// Notes a level that all members are known to have had.
+    pub(crate) fn raise_to(&self, level: u32) {
+        self.0.fetch_max(level, Ordering::Relaxed);
+    }
+
     pub(super) fn get(&self) -> u32 {
         self.0.load(Ordering::Relaxed)
     }
@@ -55,7 +61,7 @@ impl FormatLevel {
     fn learn(&self, reports: &Reports) {
         let levels = reports.values().map(|report| report.as_ref().map_or(0, |report| report.level));
         let learnt = reports.values().flatten().map(|report| report.cluster_level);
-        self.0.fetch_max(learnt.fold(levels.fold(OWN, u32::min), u32::max), Ordering::Relaxed);
+        self.raise_to(learnt.fold(levels.fold(OWN, u32::min), u32::max));
     }
 }
 
