@@ -65,6 +65,7 @@ impl HolderContext for NodeHolderContext {
 
     fn on_epoch_end(&self, _epoch: NodeEpoch) {
         std::mem::replace(&mut *self.epoch_over.lock(), CancellationToken::new()).cancel();
+        self.router.peers.end_epoch();
         self.router.sessions.evict_all(Close::Fenced);
         self.router.shards.iter().for_each(|shard| shard.reset(None));
         self.retained.reset(None);

@@ -64,6 +64,17 @@ impl Lease {
         self.valid_epoch() == Some(epoch)
     }
 
+    /// Returns the result of `read` if the epoch had a valid lease for the whole call. A check at either end is not enough: a
+    /// thread can be suspended while the lease lapses, or while the node catches up and gets the next one.
+    pub(crate) fn throughout<T>(&self, epoch: NodeEpoch, read: impl FnOnce() -> T) -> Option<T> {
+        let until = {
+            let state = self.state.borrow();
+            state.until.filter(|_| state.epoch == Some(epoch))?
+        };
+        let result = read();
+        (self.epoch() == Some(epoch) && clock::now() < until).then_some(result)
+    }
+
     /// Waits until the lease of the epoch is valid.
     ///
     /// # Errors
@@ -106,5 +117,33 @@ impl Lease {
             }
             changes.changed().await.map_err(|_| EpochOver)?;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_match_counts_only_if_one_lease_covers_all_of_it() {
+        let (lease, epoch) = (Lease::new(), NodeEpoch::new(1));
+        let set = |epoch, until| lease.state.send_modify(|state| (state.epoch, state.until) = (epoch, Some(until)));
+        let (lapsed, valid) = (Duration::ZERO, clock::now() + Duration::from_hours(1));
+        set(Some(epoch), valid);
+        assert_eq!(lease.throughout(epoch, || 7), Some(7));
+        assert_eq!(lease.throughout(epoch.next(), || ()), None);
+        assert_eq!(lease.throughout(epoch, || set(None, valid)), None, "the epoch has ended");
+
+        set(Some(epoch), lapsed);
+        assert_eq!(lease.throughout(epoch, || set(Some(epoch), valid)), None, "the lease has come too late");
+
+        let soon = clock::now() + Duration::from_millis(5);
+        set(Some(epoch), soon);
+        let outlast = || {
+            while clock::now() < soon {
+                std::thread::yield_now();
+            }
+        };
+        assert_eq!(lease.throughout(epoch, outlast), None, "the lease has lapsed");
     }
 }

@@ -2,7 +2,7 @@
 //! acknowledged when every shard and peer that matched has answered.
 //!
 //! ```text
-//! match (routes, peers' filters, local filters) -> room, lease? -> numbers -> shards, peers, local sessions
+//! match (routes, peers' filters, local filters) -> lease, room? -> numbers -> shards, peers, local sessions
 //!                                                      | no: the match is dropped and the caller keeps the PUBLISH
 //! ```
 
@@ -38,7 +38,7 @@ pub(crate) struct PendingAck {
 /// Reason why a message was sent to no receiver.
 #[derive(Debug)]
 pub(crate) enum Unrouted {
-    /// The epoch did not hold a valid lease after matching.
+    /// The epoch did not hold a valid lease while the message was matched.
     NoLease,
     /// This window of a shard or a node is full.
     NoRoom(Budget),
@@ -54,7 +54,7 @@ pub(crate) struct Router {
     pub(crate) peers: Arc<Peers>,
     /// Sessions whose connections are on this node.
     pub(crate) sessions: Arc<Registry>,
-    /// Checked after matching.
+    /// Has to cover the matching.
     pub(crate) lease: Arc<Lease>,
     /// Counts messages that are dropped.
     pub(crate) observer: Arc<dyn Observer>,
@@ -87,17 +87,17 @@ impl Router {
     /// Returns why nothing was sent.
     pub(crate) fn route(&self, message: &Publication, epoch: NodeEpoch) -> Result<PendingAck, Unrouted> {
         let Ok(name) = message.topic.parse::<Name>() else { return Ok(PendingAck::default()) };
-        let shards = self.meta.state.read().matches(&name);
-        let peers = self.peers.wanting(&name);
+        // Without a lease the routes and filters may be outdated.
+        let matched = self.lease.throughout(epoch, || {
+            let shards = self.meta.state.read().matches(&name);
+            (shards, self.peers.wanting(&name))
+        });
+        let (shards, peers) = matched.ok_or(Unrouted::NoLease)?;
         let is_kept = |qos: QoS| qos.min(message.qos) > QoS::AtMostOnce;
         let keeping = shards.iter().filter(|(_, qos)| is_kept(**qos)).filter_map(|(id, _)| self.shards.get(id.index()));
         let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
         if let Some(full) = keeping.map(|shard| shard.window()).chain(of_peers).find(|window| window.is_exceeded()) {
             return Err(Unrouted::NoRoom(full.clone()));
-        }
-        // Checked after matching: if the lease lapsed before, the matched routes may be outdated.
-        if !self.lease.is_valid(epoch) {
-            return Err(Unrouted::NoLease);
         }
         let mut pending = PendingAck::default();
         for (shard, qos) in shards {

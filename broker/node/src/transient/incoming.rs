@@ -6,19 +6,22 @@ use std::sync::Arc;
 use covey_core::shard::Publication;
 use covey_types::{NodeEpoch, NodeId};
 use futures::{Stream, StreamExt as _};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::debug;
 
 use super::filters::Filters;
-use super::wire::{FromTransient, ToTransient};
+use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::frame;
 use covey_contract::proto::Frame;
 
 /// Delivers a message to the sessions here and returns the number that matched.
 pub(crate) type Deliver = Arc<dyn Fn(Publication) -> u32 + Send + Sync>;
+
+/// Per sender, its epoch and the number of the last message received.
+type Received = HashMap<NodeId, (NodeEpoch, u64)>;
 
 /// State of the accepted streams within one epoch of this node.
 pub(crate) struct Incoming {
@@ -26,8 +29,8 @@ pub(crate) struct Incoming {
     filters: Arc<Filters>,
     /// Delivers a message to them.
     deliver: Deliver,
-    /// Per sender, its epoch and the number of the last message received.
-    received: Mutex<HashMap<NodeId, (NodeEpoch, u64)>>,
+    /// Numbers of the senders.
+    received: Mutex<Received>,
     /// Per node, the change of the filters up to which it knows them.
     known: watch::Sender<HashMap<NodeId, u64>>,
     /// Cancelled when the present epoch ends, which ends its streams.
@@ -53,7 +56,9 @@ impl Incoming {
 
     /// Handles a change of this node's epoch: numbers and filters of the former one are void, and its streams end.
     pub(crate) fn reset(&self) {
-        std::mem::take(&mut *self.over.lock()).cancel();
+        // Locked to the end, so that no stream of the new epoch begins with the old numbers.
+        let mut over = self.over.lock();
+        std::mem::take(&mut *over).cancel();
         self.received.lock().clear();
         self.known.send_modify(HashMap::clear);
     }
@@ -75,22 +80,23 @@ impl Incoming {
         out: mpsc::UnboundedSender<Result<Frame, Status>>,
     ) -> Result<(), Status> {
         let over = self.over.lock().clone();
-        over.run_until_cancelled(self.serve_epoch(frames, out))
-            .await
-            .unwrap_or_else(|| Err(Status::cancelled("the epoch is over; open a new stream")))
+        over.run_until_cancelled(self.serve_epoch(frames, out, &over)).await.unwrap_or_else(|| Err(epoch_over()))
     }
 
+    /// A stream may still handle frames after `over` is cancelled. So it checks `over` under the lock of each state that
+    /// [`reset`](Self::reset) clears.
     async fn serve_epoch(
         &self,
         mut frames: impl Stream<Item = Result<Frame, Status>> + Send + Unpin,
         out: mpsc::UnboundedSender<Result<Frame, Status>>,
+        over: &CancellationToken,
     ) -> Result<(), Status> {
         let first = frames.next().await.ok_or_else(|| Status::cancelled("the stream ended before the hello"))??;
         let ToTransient::Hello { node, epoch } = frame::decode(&first)? else {
             return Err(Status::invalid_argument("the first frame must be a hello"));
         };
         let received = {
-            let mut received = self.received.lock();
+            let mut received = self.received_unless(over)?;
             let entry = received.entry(node).or_insert((epoch, 0));
             if entry.0 < epoch {
                 *entry = (epoch, 0);
@@ -105,19 +111,20 @@ impl Incoming {
             match frame::decode(&frame?)? {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
-                    let Some(matched) = self.receive(node, epoch, numbered.number, numbered.message) else {
-                        return Err(Status::failed_precondition("the number is not the next one"));
-                    };
-                    answer(&out, &FromTransient::Receipt { number: numbered.number, matched })?;
+                    let number = numbered.number;
+                    let matched = self.receive(node, epoch, *numbered, over)?;
+                    answer(&out, &FromTransient::Receipt { number, matched })?;
                 }
                 ToTransient::Qos0(message) => {
                     (self.deliver)(message);
                 }
                 ToTransient::Sync(id) => answer(&out, &FromTransient::Synced(id))?,
                 ToTransient::Known(change) => self.known.send_modify(|known| {
-                    // A late frame of an earlier stream must not lower it.
-                    let known = known.entry(node).or_default();
-                    *known = change.max(*known);
+                    if !over.is_cancelled() {
+                        // A late frame of an earlier stream must not lower it.
+                        let known = known.entry(node).or_default();
+                        *known = change.max(*known);
+                    }
                 }),
             }
         }
@@ -125,20 +132,37 @@ impl Incoming {
     }
 
     /// Delivers the message if its number is the next one and returns the number of matching sessions, 1 for a
-    /// repetition. Returns `None` for any other number.
-    fn receive(&self, node: NodeId, epoch: NodeEpoch, number: u64, message: Publication) -> Option<u32> {
+    /// repetition. Fails for any other number.
+    fn receive(
+        &self,
+        node: NodeId,
+        epoch: NodeEpoch,
+        numbered: Numbered,
+        over: &CancellationToken,
+    ) -> Result<u32, Status> {
+        let Numbered { number, message } = numbered;
         // Locked during the delivery: two streams of one sender must not deliver out of order.
-        let mut received = self.received.lock();
+        let mut received = self.received_unless(over)?;
         let entry = received.entry(node).or_insert((epoch, 0));
         if entry.0 != epoch || number > entry.1 + 1 {
-            return None;
+            return Err(Status::failed_precondition("the number is not the next one"));
         }
         if number <= entry.1 {
-            return Some(1);
+            return Ok(1);
         }
         entry.1 = number;
-        Some((self.deliver)(message))
+        Ok((self.deliver)(message))
     }
+
+    /// Locks the numbers of the received messages. Fails if they belong to a later epoch than `over` does.
+    fn received_unless(&self, over: &CancellationToken) -> Result<MutexGuard<'_, Received>, Status> {
+        let received = self.received.lock();
+        if over.is_cancelled() { Err(epoch_over()) } else { Ok(received) }
+    }
+}
+
+fn epoch_over() -> Status {
+    Status::cancelled("the epoch is over; open a new stream")
 }
 
 fn answer(out: &mpsc::UnboundedSender<Result<Frame, Status>>, answer: &FromTransient) -> Result<(), Status> {

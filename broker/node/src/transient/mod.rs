@@ -13,6 +13,8 @@ mod incoming;
 mod outgoing;
 mod peers;
 mod session;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 pub(super) use filters::Filters;

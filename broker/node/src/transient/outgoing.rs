@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
+use covey_core::meta::Member;
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Tree};
 use covey_mqtt::budget::{Budget, Charge};
@@ -14,18 +15,18 @@ use covey_types::{NodeEpoch, NodeId};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream::BoxStream};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::channel::{reply, tell};
-use crate::clock;
 use crate::frame;
 use crate::window::{self, Dropped};
 
 /// Timeout of a connection attempt.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// A stream without a frame for this long is reopened.
+/// A stream without a frame for this long, or for three pings if that is longer, is reopened.
 const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Both ends of a stream to a node.
@@ -44,12 +45,14 @@ pub(crate) struct Outgoing {
     node: NodeId,
     /// Numbers, unacknowledged messages and the current stream.
     state: Mutex<State>,
-    /// Filters of the other node's transient sessions.
+    /// Filters of the other node's transient sessions. Written while `state` is locked.
     filters: RwLock<View>,
     /// Counts the messages without a receipt.
     window: Budget,
     /// Counts the QoS 0 messages that the stream has not taken.
     qos0_window: Budget,
+    /// Notified when the other node has named its epoch, which may have ended already.
+    epoch_named: Arc<Notify>,
 }
 
 /// Epochs of the two ends of a stream; `None` before the first stream, and for a node that has none.
@@ -76,8 +79,8 @@ struct State {
     sync: u64,
     /// Waiting `sync` calls, by id.
     syncs: BTreeMap<u64, oneshot::Sender<()>>,
-    /// Boot-time clock at the last frame from the other node.
-    heard: Duration,
+    /// Time of the last frame from the other node; `None` before the first.
+    heard: Option<Instant>,
 }
 
 /// Filters of the other node.
@@ -102,9 +105,17 @@ impl std::fmt::Debug for Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(own: NodeId, node: NodeId) -> Arc<Self> {
+    pub(super) fn new(own: NodeId, node: NodeId, epoch_named: Arc<Notify>) -> Arc<Self> {
         let (window, qos0_window) = (window::window(), window::window());
-        Arc::new(Self { own, node, state: Mutex::default(), filters: RwLock::default(), window, qos0_window })
+        Arc::new(Self {
+            own,
+            node,
+            state: Mutex::default(),
+            filters: RwLock::default(),
+            window,
+            qos0_window,
+            epoch_named,
+        })
     }
 
     /// Returns the window of the messages without a receipt. Publishers wait while it is exceeded.
@@ -126,6 +137,11 @@ impl Outgoing {
     pub(crate) fn send(&self, message: Publication) -> oneshot::Receiver<u32> {
         let (answer, receiver) = oneshot::channel();
         let mut state = self.state.lock();
+        // The epoch may have ended since the message was matched, and then no receipt would come.
+        if state.epochs.theirs.is_none() {
+            reply(answer, 0);
+            return receiver;
+        }
         state.number += 1;
         let number = state.number;
         if let Some(link) = &state.link {
@@ -171,19 +187,25 @@ impl Outgoing {
     /// Returns whether the other node has sent a frame within the time.
     pub(crate) fn is_heard(&self, within: Duration) -> bool {
         let state = self.state.lock();
-        state.link.is_some() && clock::now() < state.heard + within
+        state.link.is_some() && state.heard.is_some_and(|heard| heard.elapsed() < within)
     }
 
-    /// Drops filters and messages: this node's epoch or the other one's is over.
-    pub(super) fn forget(&self) {
-        *self.filters.write() = View::default();
-        self.forget_messages(Epochs::default());
-        self.state.lock().link = None;
+    /// Drops the kept messages without an answer, because this node's epoch is over. The other node's sessions live on and
+    /// have not got them.
+    pub(super) fn abandon(&self) {
+        self.state.lock().kept.clear();
     }
 
-    /// Returns the other node's epoch to which the stream belongs; `None` before the first stream.
-    pub(super) fn epoch(&self) -> Option<NodeEpoch> {
-        self.state.lock().epochs.theirs
+    /// Drops the filters and resolves the kept messages if the other node's sessions are gone: the node was removed, or the
+    /// epoch that it has named is over.
+    pub(super) fn forget_if_gone(&self, member: &Member) {
+        // One lock for the check and the change, or the first frame of the node's next epoch could come in between.
+        let mut state = self.state.lock();
+        if member.removed || state.epochs.theirs.is_some_and(|theirs| member.ended >= Some(theirs)) {
+            *self.filters.write() = View::default();
+            state.begin(Epochs::default());
+            state.link = None;
+        }
     }
 
     /// Keeps a stream open; cancelled when this node's epoch ends.
@@ -204,21 +226,21 @@ impl Outgoing {
         let hello = frame::encode(&ToTransient::Hello { node: self.own, epoch });
         stream.to.send(hello).map_err(closed)?;
         let mut tick = tokio::time::interval(ping);
-        self.state.lock().heard = clock::now();
+        let (opened, patience) = (Instant::now(), STREAM_STALL_TIMEOUT.max(ping * 3));
         // The filters are not used before all parts have come: this node may hold a lease and match publishes meanwhile.
         let mut parts = Vec::new();
         loop {
             let frame = tokio::select! {
                 frame = stream.from.next() => frame.ok_or_else(|| Status::cancelled("the stream ended"))??,
                 _ = tick.tick() => {
-                    if clock::now() > self.state.lock().heard + STREAM_STALL_TIMEOUT {
+                    if self.state.lock().heard.map_or(opened, |heard| heard.max(opened)).elapsed() > patience {
                         return Err(Status::deadline_exceeded("no frame received in time"));
                     }
                     stream.to.send(frame::encode(&ToTransient::Sync(0))).map_err(closed)?;
                     continue;
                 }
             };
-            self.state.lock().heard = clock::now();
+            self.state.lock().heard = Some(Instant::now());
             match frame::decode(&frame)? {
                 FromTransient::StatePart(filters) => parts.extend(filters),
                 FromTransient::State { epoch: theirs, change, mut filters, received } => {
@@ -227,10 +249,10 @@ impl Outgoing {
                     stream.to.send(frame::encode(&ToTransient::Known(change))).map_err(closed)?;
                 }
                 FromTransient::Change { change, filter, qos } => {
-                    self.filters.write().change(filter, qos);
+                    self.on_change(filter, qos);
                     stream.to.send(frame::encode(&ToTransient::Known(change))).map_err(closed)?;
                 }
-                FromTransient::Receipt { number, matched } => self.on_receipt(number, matched),
+                FromTransient::Receipt { number, matched } => self.state.lock().on_receipt(number, matched),
                 FromTransient::Synced(id) => {
                     let synced = self.state.lock().syncs.remove(&id);
                     if let Some(synced) = synced {
@@ -249,41 +271,30 @@ impl Outgoing {
         received: u64,
         to: &mpsc::UnboundedSender<Frame>,
     ) {
-        {
-            let mut view = View::default();
-            for (filter, qos) in filters {
-                view.change(filter, Some(qos));
-            }
-            *self.filters.write() = view;
+        let mut view = View::default();
+        for (filter, qos) in filters {
+            view.change(filter, Some(qos));
         }
-        if self.state.lock().epochs != epochs {
-            self.forget_messages(epochs);
-        }
-        self.on_receipt(received, 1);
         let mut state = self.state.lock();
+        *self.filters.write() = view;
+        if state.epochs != epochs {
+            state.begin(epochs);
+        }
+        state.on_receipt(received, 1);
         for (number, (message, ..)) in &state.kept {
             let numbered = Numbered { number: *number, message: message.clone() };
             tell(to, frame::encode(&ToTransient::Message(Box::new(numbered))));
         }
         state.link = Some(to.clone());
+        self.epoch_named.notify_one();
     }
 
-    fn forget_messages(&self, epochs: Epochs) {
-        let mut state = self.state.lock();
-        state.number = 0;
-        state.epochs = epochs;
-        for (_, answer, _) in std::mem::take(&mut state.kept).into_values() {
-            // The sessions are gone, so no receiver is left.
-            reply(answer, 0);
-        }
-    }
-
-    /// Resolves all messages up to the number: the other node has them.
-    fn on_receipt(&self, number: u64, matched: u32) {
-        let mut state = self.state.lock();
-        let later = state.kept.split_off(&(number + 1));
-        for (_, answer, _) in std::mem::replace(&mut state.kept, later).into_values() {
-            reply(answer, matched);
+    /// Changes a filter, unless its epoch is known to be over. If the other node then died, nothing would remove the filter, and
+    /// publishes that match it would wait for their receipt.
+    fn on_change(&self, filter: Box<str>, qos: Option<QoS>) {
+        let state = self.state.lock();
+        if state.link.is_some() {
+            self.filters.write().change(filter, qos);
         }
     }
 
@@ -292,6 +303,22 @@ impl Outgoing {
         let mut state = self.state.lock();
         state.link = None;
         state.syncs.clear();
+    }
+}
+
+impl State {
+    /// Begins the numbers of another pair of epochs. The sessions of the former pair are gone, so its messages have no receiver.
+    fn begin(&mut self, epochs: Epochs) {
+        self.on_receipt(self.number, 0);
+        (self.number, self.epochs) = (0, epochs);
+    }
+
+    /// Resolves all messages up to the number.
+    fn on_receipt(&mut self, number: u64, matched: u32) {
+        let later = self.kept.split_off(&(number + 1));
+        for (_, answer, _) in std::mem::replace(&mut self.kept, later).into_values() {
+            reply(answer, matched);
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use covey_core::meta::Member;
 use covey_core::topic::Name;
 use covey_types::{NodeEpoch, NodeId};
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::outgoing::{Outgoing, PeerDialer};
@@ -31,7 +32,7 @@ impl Peers {
         Arc::new(Self { own, meta, others: RwLock::default() })
     }
 
-    /// Keeps a stream to every member; returns when `over` is cancelled, which ends the epoch.
+    /// Keeps a stream to every member; returns when `over` is cancelled. [`end_epoch`](Self::end_epoch) has to follow.
     pub(crate) async fn run(
         &self,
         epoch: NodeEpoch,
@@ -40,51 +41,49 @@ impl Peers {
         tasks: Tasks,
         over: CancellationToken,
     ) {
-        let mut changes = self.meta.changes();
+        let (mut changes, epoch_named) = (self.meta.changes(), Arc::new(Notify::new()));
+        let start = |node| {
+            let (peer, stop) = (Outgoing::new(self.own, node, epoch_named.clone()), over.child_token());
+            let (runner, dial) = (peer.clone(), dial.clone());
+            tasks.spawn_lasting_until("peer", stop.clone(), async move { runner.run(epoch, dial, ping).await });
+            (peer, stop)
+        };
         loop {
-            self.follow_members(epoch, &dial, ping, &tasks, &over);
+            self.follow_members(&over, start);
             tokio::select! {
-                () = over.cancelled() => break,
+                () = over.cancelled() => return,
                 _ = changes.changed() => {}
-                // A peer may name an epoch that has already ended.
-                () = tokio::time::sleep(ping) => {}
+                () = epoch_named.notified() => {}
             }
         }
-        for (_, (peer, stop)) in std::mem::take(&mut *self.others.write()) {
-            stop.cancel();
-            peer.forget();
+    }
+
+    /// Drops all streams, and their messages without an answer. The lease must be void, since a publish matches no other
+    /// node from now on, and the token of [`run`](Self::run) must be cancelled.
+    pub(crate) fn end_epoch(&self) {
+        for (peer, _) in std::mem::take(&mut *self.others.write()).into_values() {
+            peer.abandon();
         }
     }
 
     /// Starts streams to new members, ends those to removed ones, and drops what is kept for epochs that are over.
-    fn follow_members(
-        &self,
-        epoch: NodeEpoch,
-        dial: &Arc<impl PeerDialer>,
-        ping: Duration,
-        tasks: &Tasks,
-        over: &CancellationToken,
-    ) {
+    fn follow_members(&self, over: &CancellationToken, start: impl Fn(NodeId) -> (Arc<Outgoing>, CancellationToken)) {
         let state = self.meta.state.read();
         let mut peers = self.others.write();
+        // Under the lock, or a stream of this epoch could be left to the next one.
+        if over.is_cancelled() {
+            return;
+        }
         for (node, member) in state.members().filter(|(node, _)| *node != self.own) {
             if member.removed {
                 if let Some((peer, stop)) = peers.remove(&node) {
                     stop.cancel();
-                    peer.forget();
+                    peer.forget_if_gone(member);
                 }
                 continue;
             }
-            let (peer, _) = peers.entry(node).or_insert_with(|| {
-                let (peer, stop) = (Outgoing::new(self.own, node), over.child_token());
-                let (runner, dial, stopped) = (peer.clone(), dial.clone(), stop.clone());
-                let run = async move { runner.run(epoch, dial, ping).await };
-                tasks.spawn_lasting_until("peer", stopped, run);
-                (peer, stop)
-            });
-            if peer.epoch().is_some() && member.ended >= peer.epoch() {
-                peer.forget();
-            }
+            let (peer, _) = peers.entry(node).or_insert_with(|| start(node));
+            peer.forget_if_gone(member);
         }
     }
 

@@ -1,0 +1,153 @@
+//! The streams to other nodes over the ends of epochs, with the test as the other node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_codec::QoS;
+use covey_contract::proto::Frame;
+use covey_core::meta::{Command, Member};
+use covey_core::shard::Publication;
+use covey_supervise::Supervisor;
+use covey_types::{NodeEpoch, NodeId, Ordinal};
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_util::sync::CancellationToken;
+
+use super::{Filters, FromTransient, Incoming, Numbered, PeerDialer, Peers, Stream, ToTransient};
+use crate::frame;
+use crate::publish::message;
+use crate::state::MetaReplica;
+use crate::tasks::Tasks;
+
+const TOPIC: &str = "jobs";
+/// Interval of pings under the longest lease.
+const PING: Duration = Duration::from_secs(10);
+
+fn job() -> Publication {
+    Publication { qos: QoS::AtLeastOnce, ..message::of_broker(message::text(TOPIC), "1".into()) }
+}
+
+/// Hands out one stream.
+struct Dialer(Mutex<Option<Stream>>);
+
+impl PeerDialer for Dialer {
+    fn dial(&self, _node: NodeId) -> BoxFuture<'_, Option<Stream>> {
+        std::future::ready(self.0.lock().take()).boxed()
+    }
+}
+
+/// The peers of a node, and the other end of its only stream.
+struct Pair {
+    peers: Arc<Peers>,
+    over: CancellationToken,
+    answers: mpsc::UnboundedSender<Frame>,
+    requests: mpsc::UnboundedReceiver<Frame>,
+}
+
+impl Pair {
+    /// Returns a pair in which the other node has sent the filter [`TOPIC`] for an epoch. Its epoch 1 is over, and 2 is open.
+    async fn new(named_epoch: u64) -> Self {
+        let (own, other, meta) = (NodeId::new(1), NodeId::new(2), MetaReplica::new());
+        let members = [(own, Ordinal::new(0)), (other, Ordinal::new(1))].into();
+        let up = |incarnation| Command::NodeUp { node: other, incarnation, former: None };
+        for command in [Command::Form { cluster: "test".into(), shards: 1, members }, up(1), up(2)] {
+            meta.state.write().apply(1, command, &mut std::collections::BTreeMap::new());
+        }
+        let ((to, requests), (answers, from)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let stream = Stream { to, from: UnboundedReceiverStream::new(from).map(Ok).boxed() };
+        let (peers, over) = (Peers::new(own, meta), CancellationToken::new());
+        let tasks = Tasks::new(Supervisor::new(|reason| panic!("{reason}")), CancellationToken::new());
+        let (running, stop, dialer) = (peers.clone(), over.clone(), Arc::new(Dialer(Mutex::new(Some(stream)))));
+        tokio::spawn(async move { running.run(NodeEpoch::new(3), dialer, PING, tasks, stop).await });
+        let pair = Self { peers, over, answers, requests };
+        let (epoch, filters) = (Some(NodeEpoch::new(named_epoch)), vec![(TOPIC.into(), QoS::AtLeastOnce)]);
+        pair.answer(&FromTransient::State { epoch, change: 1, filters, received: 0 }).await;
+        pair
+    }
+
+    /// Sends a frame of the other node, and returns when all tasks wait again.
+    async fn answer(&self, answer: &FromTransient) {
+        self.answers.send(frame::encode(answer)).unwrap();
+        // The clock is paused, so it advances only when no task can run.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+
+    /// Sends a message, and returns the receiver of its receipt; `None` if the other node has no filter for it.
+    fn publish(&self) -> Option<oneshot::Receiver<u32>> {
+        Some(self.peers.wanting(&TOPIC.parse().unwrap()).pop()?.0.send(job()))
+    }
+}
+
+/// A will with a receipt is done for good, although the next epoch or the next leader could still deliver it.
+#[tokio::test(start_paused = true)]
+async fn a_message_gets_no_receipt_from_the_end_of_its_senders_epoch() {
+    let pair = Pair::new(2).await;
+    let (mut first, mut second) = (pair.publish().unwrap(), pair.publish().unwrap());
+    pair.answer(&FromTransient::Receipt { number: 1, matched: 4 }).await;
+    assert_eq!(first.try_recv(), Ok(4));
+    pair.over.cancel();
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert!(pair.publish().is_some(), "the filters count for as long as the lease may");
+    pair.peers.end_epoch();
+    assert_eq!(second.try_recv(), Err(TryRecvError::Closed));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_publish_waits_for_a_filter_of_an_epoch_that_is_over() {
+    let pair = Pair::new(1).await;
+    assert!(pair.publish().is_none());
+    pair.answer(&FromTransient::Change { change: 2, filter: TOPIC.into(), qos: Some(QoS::AtLeastOnce) }).await;
+    assert!(pair.publish().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_was_matched_right_before_the_end_of_its_receivers_gets_a_receipt() {
+    let pair = Pair::new(2).await;
+    let (peer, _) = pair.peers.wanting(&TOPIC.parse().unwrap()).pop().unwrap();
+    peer.forget_if_gone(&Member { ended: Some(NodeEpoch::new(2)), ..Member::default() });
+    assert_eq!(peer.send(job()).try_recv(), Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_stream_stays_open_between_rare_pings_and_a_silent_one_does_not() {
+    let pair = Pair::new(2).await;
+    for _ in 0..5 {
+        tokio::time::sleep(PING).await;
+        assert!(!pair.requests.is_closed());
+        pair.answer(&FromTransient::Synced(0)).await;
+    }
+    tokio::time::sleep(PING * 5).await;
+    assert!(pair.requests.is_closed());
+}
+
+/// A late `Known` would let SUBACKs of the next epoch go early, and a late message would make its first one a repetition.
+#[tokio::test]
+async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_next_one() {
+    let (node, epoch) = (NodeId::new(2), NodeEpoch::new(1));
+    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(|_| 5));
+    let open = || {
+        let ((requests, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let send = move |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
+        send(ToTransient::Hello { node, epoch });
+        (send, incoming.clone().serve(UnboundedReceiverStream::new(frames), out).boxed(), answers)
+    };
+    let first = || ToTransient::Message(Box::new(Numbered { number: 1, message: job() }));
+    let (send, mut serving, _answers) = open();
+    assert!((&mut serving).now_or_never().is_none());
+    send(ToTransient::Known(500));
+    send(first());
+    incoming.reset();
+    serving.await.unwrap_err();
+    assert!(incoming.known_by(&[node], 1).now_or_never().is_none());
+
+    let (send, mut serving, mut answers) = open();
+    send(first());
+    assert!((&mut serving).now_or_never().is_none());
+    let mut answer = || frame::decode(&answers.try_recv().unwrap().unwrap()).unwrap();
+    assert!(matches!(answer(), FromTransient::State { received: 0, .. }));
+    assert!(matches!(answer(), FromTransient::Receipt { number: 1, matched: 5 }));
+}
