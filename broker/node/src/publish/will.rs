@@ -8,8 +8,8 @@ use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
-use tracing::info;
+use tokio::sync::{Notify, oneshot};
+use tracing::{info, warn};
 
 use super::message;
 use super::retained::RetainedMessages;
@@ -18,6 +18,8 @@ use crate::lease::Lease;
 
 /// Pause before a will is published again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Longest time that the next CONNECT of a device waits for the receivers of its will, which may be on a node that has died.
+const RECEIPT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Returns whether the rules in force still allow a will. It must not block.
 pub type WillJudge = Arc<dyn Fn(&WillAuthor<'_>, &Will) -> bool + Send + Sync>;
@@ -61,8 +63,8 @@ impl std::fmt::Debug for WillPublisher {
 
 impl WillPublisher {
     /// Publishes a will under this node's epoch, and again under later epochs until it succeeds. Receivers deduplicate
-    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when the first attempt
-    /// has stored and routed it.
+    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when all receivers have the will, or
+    /// [`RECEIPT_PATIENCE`] after it was stored and sent to them.
     pub(crate) async fn publish(&self, key: Box<str>, mut will: Will, routed: oneshot::Sender<()>) {
         let author = will.body.split_off(message::packet_len(&will.body));
         if let Ok(author) = postcard::from_bytes::<WillAuthor<'_>>(&author)
@@ -71,13 +73,27 @@ impl WillPublisher {
             info!(user = author.username, client_id = author.client_id, "will discarded, the rules no longer allow it");
             return;
         }
-        let mut routed = Some(routed);
+        let sent = Notify::new();
+        let impatient = async {
+            sent.notified().await;
+            tokio::time::sleep(RECEIPT_PATIENCE).await;
+            drop(routed);
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = self.deliver(&key, &will, &sent) => {}
+            () = impatient => {}
+        }
+    }
+
+    /// Routes a will until all its receivers have answered. Notifies `sent` after each attempt has begun.
+    async fn deliver(&self, key: &str, will: &Will, sent: &Notify) {
         loop {
             if let Some(epoch) = self.lease.epoch()
                 && self.lease.until_valid(epoch).await.is_ok()
-                && let Some(pending) = self.route(&key, &will, epoch).await
+                && let Some(pending) = self.route(key, will, epoch).await
             {
-                drop(routed.take());
+                sent.notify_one();
                 if pending.outcome().await.is_some() {
                     return;
                 }
@@ -104,8 +120,15 @@ impl WillPublisher {
         };
         if will.retain {
             let (index, outcome) = self.retained.store(epoch, &publication, message.payload.is_empty()).await.ok()?;
-            if matches!(outcome, Outcome::Stale | Outcome::Gap { .. }) {
-                return None;
+            match outcome {
+                Outcome::Stale | Outcome::Gap { .. } => return None,
+                Outcome::Full => {
+                    warn!(
+                        topic = &*will.topic,
+                        "a will is not retained, the retained messages are at mqtt.maxRetainedBytes"
+                    );
+                }
+                _ => {}
             }
             publication.retained_index = Some(index);
         }

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
@@ -11,14 +12,19 @@ use covey_supervise::caught;
 use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::context::SessionContext;
 use super::local::{LocalSession, SessionState};
 use super::publish_queue::{Overfull, PublishQueue, QueuedPublish, Routed};
+use crate::channel::reply;
 use crate::clock::whole_seconds;
 use crate::publish::{PendingAck, message};
 use crate::shard::{Acknowledgement, ShardClient};
+
+/// Longest time that a will waits for the earlier publishes of its connection, whose group may have no majority.
+const WILL_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A session and the connection that holds it.
 #[derive(Debug, Clone)]
@@ -63,11 +69,14 @@ impl NodeSession {
         }
         let (routed, receiver) = oneshot::channel();
         match queue.push(QueuedPublish { message, packet, routed, subscribed: None }, &self.context.budget) {
-            Ok(true) => {
+            Ok(Some(routing)) => {
                 let session = self.clone();
-                self.spawn("queued publishes", async move { session.route_queued().await });
+                self.spawn("queued publishes", async move {
+                    session.route_queued().await;
+                    drop(routing);
+                });
             }
-            Ok(false) => {}
+            Ok(None) => {}
             Err(Overfull) => self.context.observer.dropped_unrouted(),
         }
         Begun::Queued(receiver)
@@ -82,6 +91,18 @@ impl NodeSession {
                 session.local.close(Close::Failed);
             }
         });
+    }
+
+    /// Commits an end that makes a will due when the publishes of the connection are routed. Otherwise the retained will of a
+    /// device could be replaced by what the device has sent before. The future resolves when the end is committed.
+    fn end_after(&self, routed: CancellationToken, end: End) -> BoxFuture<'static, ()> {
+        let (session, (committed, is_committed)) = (self.clone(), oneshot::channel());
+        self.spawn("end behind publishes", async move {
+            timeout(WILL_PATIENCE, routed.cancelled()).await.ok();
+            drop(session.shard().call(Operation::End(end)).await);
+            reply(committed, ());
+        });
+        is_committed.map(drop).boxed()
     }
 
     pub(super) fn shard(&self) -> &ShardClient {
@@ -292,6 +313,10 @@ impl Session for NodeSession {
         }
         let expiry = ended.expiry.map(whole_seconds);
         let end = End { client: local.client.clone(), owner: local.owner, expiry, drop_will: ended.drop_will };
+        let has_will = local.has_will && !ended.drop_will;
+        if let Some(routed) = self.queue.lock().routed().filter(|_| has_will) {
+            return Some(self.end_after(routed, end));
+        }
         // Resent until it is answered, also if nobody waits for that.
         let committed = shard.call(Operation::End(end));
         (local.has_will || local.is_durable()).then(|| committed.map(drop).boxed())

@@ -31,8 +31,8 @@ pub(super) struct PublishQueue {
     waiting: VecDeque<QueuedPublish>,
     /// Bytes of the QoS 0 messages in `waiting`.
     qos_0_bytes: usize,
-    /// True while a task routes the waiting messages.
-    routing: bool,
+    /// Cancelled when the task that routes the waiting messages ends; `None` if there is no such task and nothing is left.
+    routing: Option<CancellationToken>,
     /// The last SUBSCRIBE; `None` before the first one.
     subscribed: Option<Subscribing>,
 }
@@ -84,7 +84,7 @@ pub(super) struct Overfull;
 impl PublishQueue {
     /// Returns whether a publish must wait for those before it.
     pub(super) fn is_busy(&self) -> bool {
-        self.routing
+        self.routing.is_some()
             || !self.waiting.is_empty()
             || self.subscribed.as_ref().is_some_and(|one| !one.answered.is_cancelled())
     }
@@ -97,11 +97,12 @@ impl PublishQueue {
         (self.subscribed.replace(subscribing).map(|former| former.answered), answered.drop_guard())
     }
 
-    /// Queues a publish, and charges the node for one of QoS 0. Returns whether a task that routes the queue must be started.
+    /// Queues a publish, and charges the node for one of QoS 0. Returns a guard if a task that routes the queue must
+    /// be started, which holds it to its end.
     ///
     /// # Errors
     /// Returns [`Overfull`] if a QoS 0 message does not fit.
-    pub(super) fn push(&mut self, mut publish: QueuedPublish, node: &Budget) -> Result<bool, Overfull> {
+    pub(super) fn push(&mut self, mut publish: QueuedPublish, node: &Budget) -> Result<Option<DropGuard>, Overfull> {
         let bytes = qos_0_bytes(&publish.message);
         if publish.message.qos == QoS::AtMostOnce {
             let most = if node.is_exceeded() { ALLOWANCE } else { MAX_QOS_0_BYTES };
@@ -113,7 +114,12 @@ impl PublishQueue {
         self.qos_0_bytes += bytes;
         publish.subscribed.clone_from(&self.subscribed);
         self.waiting.push_back(publish);
-        Ok(!std::mem::replace(&mut self.routing, true))
+        Ok(self.routing.is_none().then(|| self.routing.insert(CancellationToken::new()).clone().drop_guard()))
+    }
+
+    /// Returns a token that is cancelled when the waiting publishes are routed or given up; `None` if none waits.
+    pub(super) fn routed(&self) -> Option<CancellationToken> {
+        self.routing.clone()
     }
 
     /// Takes the oldest publish.
@@ -131,8 +137,8 @@ impl PublishQueue {
     /// Returns whether the task that routes the queue must end, because nothing waits. The next publish is then routed at
     /// once, or starts another task.
     pub(super) fn end(&mut self) -> bool {
-        self.routing = !self.waiting.is_empty();
-        !self.routing
+        self.routing.take_if(|_| self.waiting.is_empty());
+        self.routing.is_none()
     }
 }
 

@@ -44,7 +44,8 @@ enum Qos2Publish {
 }
 
 impl NodeSession {
-    /// Routes the waiting publishes until there are none, the epoch ends, or the connection ends while there is no room.
+    /// Routes the waiting publishes until there are none, the epoch ends, or the connection ends while there is no
+    /// room or no lease.
     pub(super) async fn route_queued(self) {
         if self.route_while_leased().await.is_none() {
             // Nothing else tells of their loss: the client sends the others again.
@@ -74,7 +75,7 @@ impl NodeSession {
                     self.route_all(&mut commits).await?;
                     self.until_room(self.context.retained.window()).await?;
                 }
-                self.context.lease.until_valid(self.local.epoch).await.ok()?;
+                self.until_leased().await?;
                 commits.push_back(self.commit(publish));
                 if is_alone {
                     self.route_all(&mut commits).await?;
@@ -98,7 +99,7 @@ impl NodeSession {
     async fn route_committed(&self, committed: Committed) -> Option<()> {
         let routed = match committed.publish {
             Ok(publication) => loop {
-                self.context.lease.until_valid(self.local.epoch).await.ok()?;
+                self.until_leased().await?;
                 match self.context.router.route(&publication, self.local.epoch) {
                     Ok(pending) => break Routed::Pending(pending),
                     Err(Unrouted::NoLease) => {}
@@ -109,6 +110,16 @@ impl NodeSession {
         };
         reply(committed.routed, routed);
         Some(())
+    }
+
+    /// Waits until the lease is valid. Returns `None` if the epoch or the connection ends first: the client may have gone to
+    /// another node, and what it has left here must not follow what it publishes there.
+    async fn until_leased(&self) -> Option<()> {
+        tokio::select! {
+            biased;
+            leased = self.context.lease.until_valid(self.local.epoch) => leased.ok(),
+            () = self.local.closed() => None,
+        }
     }
 
     /// Waits until a window has room. Returns `None` if the connection ends first: what waits was not acknowledged, and a client

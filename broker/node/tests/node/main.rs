@@ -20,3 +20,4 @@ mod shard_links;
 mod shares;
 mod takeover;
 mod test_cluster;
+mod will_order;

@@ -1,8 +1,8 @@
 //! Wills that the leader publishes, and the CONNACKs that wait for them.
 //!
 //! A device leaves "offline" as its retained will and publishes "online" to the same topic after each CONNACK. So a claim is
-//! answered only when the earlier wills with the topic of its own are stored and routed. It does not wait for their
-//! receivers, which may be on a node that has died.
+//! answered only when the earlier wills with the topic of its own are stored and routed. It waits only
+//! briefly for their receivers, which may be on a node that has died.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -17,7 +17,7 @@ use super::{Leader, Term};
 /// How far a will has come.
 #[derive(Debug)]
 pub(super) enum Progress {
-    /// It is stored if it is retained, and on its way to its receivers; or it was discarded.
+    /// It is stored if it is retained, and its receivers have it or are late; or it was discarded.
     Routed { number: u64, topic: Box<str> },
     /// All receivers have the will with this number.
     Published(u64),

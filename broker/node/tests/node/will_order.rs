@@ -1,0 +1,75 @@
+//! A device publishes its state and leaves `offline` as its will. The last word must be that of its last connection.
+
+use std::time::Duration;
+
+use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Sessions};
+use futures::FutureExt as _;
+
+use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take};
+use crate::test_cluster::{TestCluster, filter, message, request, until};
+
+const STATE: &str = "device/state";
+
+fn state(payload: &str) -> Message {
+    Message { retain: true, ..message(STATE, payload) }
+}
+
+fn device() -> ConnectRequest {
+    ConnectRequest { will: Some(state("offline")), ..request("device", 600) }
+}
+
+/// Returns the retained state.
+async fn stored(cluster: &TestCluster) -> String {
+    let mut reader = cluster.admit(0, request("reader", 0)).await;
+    subscribe(&reader.session, filter(STATE)).await;
+    take(&mut reader).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_will_follows_the_retained_publishes_of_its_connection() {
+    const COUNT: usize = 30;
+    let cluster = one_shard::cluster(keep_clients).await;
+    let mut watcher = cluster.admit(0, request("watcher", 600)).await;
+    subscribe(&watcher.session, filter(STATE)).await;
+    let device = cluster.admit(1, device()).await;
+    // Each of them needs a commit of its own.
+    (0..COUNT).for_each(|number| drop(device.session.publish(state(&number.to_string()), None)));
+    disconnect(&device.session).await;
+    for _ in 0..=COUNT {
+        take(&mut watcher).await;
+    }
+    assert_eq!(stored(&cluster).await, "offline");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_will_reaches_a_distant_subscriber_before_the_next_connection_publishes() {
+    let cluster = one_shard::cluster(keep_clients).await;
+    let mut watcher = cluster.admit(1, request("watcher", 0)).await;
+    subscribe(&watcher.session, filter(STATE)).await;
+    let _former = cluster.admit(0, device()).await;
+    // Node 2 publishes the will.
+    cluster.links().delay(2, 1, Duration::from_millis(150));
+    let device = cluster.admit(0, device()).await;
+    assert_eq!(publish(&device.session, message(STATE, "online")).await, Published::Accepted);
+    assert_eq!([take(&mut watcher).await, take(&mut watcher).await], ["offline", "online"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_connection_has_left_on_a_node_without_a_lease_does_not_follow_its_successor() {
+    let cluster = one_shard::cluster(keep_clients).await;
+    let former = cluster.admit(1, request("device", 600)).await;
+    cluster.links().cut(1, 0);
+    cluster.links().cut(1, 2);
+    until("the lease has lapsed", || !cluster.sessions(1).is_serving()).await;
+    assert_eq!(former.session.publish(state("old"), None).now_or_never(), None);
+    former.session.end(Ended { drop_will: false, expiry: None });
+    drop(former);
+    let device = cluster.admit(0, request("device", 600)).await;
+    assert_ne!(publish(&device.session, state("new")).await, Published::QuotaExceeded);
+
+    cluster.links().heal();
+    // A node commits its retained writes in order.
+    let other = cluster.admitted(1, "other").await;
+    publish(&other.session, Message { retain: true, ..message("other", "later") }).await;
+    assert_eq!(stored(&cluster).await, "new");
+}
