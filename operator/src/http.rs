@@ -56,7 +56,7 @@ pub async fn serve(
         .route("/healthz", get(|State(shared): State<Shared>| async move { health(&shared.liveness, Instant::now()) }))
         .route("/readyz", get(ready))
         .with_state(Shared { metrics, readiness, liveness });
-    let listener = listen(address).await?;
+    let listener = listen(address)?;
     axum::serve(listener, app).with_graceful_shutdown(shutdown.cancelled_owned()).await
 }
 

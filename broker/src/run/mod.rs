@@ -179,7 +179,7 @@ async fn start(options: Options) -> Result<Broker, Error> {
     // First, so that a second process on this disk fails on its lock and not on a port.
     let directory = take_disk(&config, &name)?;
     let process = Process::new(metrics);
-    let http = listen(address(&config, config.peers.http_port, ordinal)?).await?;
+    let http = listen(address(&config, config.peers.http_port, ordinal)?)?;
     let opening = open_node_blocking(NodeOptions {
         config: config.clone(),
         directory,
@@ -190,7 +190,7 @@ async fn start(options: Options) -> Result<Broker, Error> {
     });
     let NodeParts { node, membership, identity, log, access, tls } = process.open(http, opening).await?;
     let broker = Broker { process, node, identity, drain: Drain::default(), log };
-    broker.serve(&config, ordinal, membership, access, tls).await?;
+    broker.serve(&config, ordinal, membership, access, tls)?;
     let Broker { process, node, .. } = &broker;
     process.spawn("$SYS topics", sys::publish(name, node.clone(), process.metrics.clone(), process.stop.clone()));
     Ok(broker)
@@ -327,7 +327,7 @@ fn end_process(reason: &str) {
 }
 
 impl Broker {
-    async fn serve(
+    fn serve(
         &self,
         config: &Arc<Config>,
         ordinal: Ordinal,
@@ -336,7 +336,7 @@ impl Broker {
         tls: Tls,
     ) -> Result<(), Error> {
         let bind = |port| address(config, port, ordinal);
-        self.serve_peers(bind(config.peers.port)?, membership.clone(), &tls).await?;
+        self.serve_peers(bind(config.peers.port)?, membership.clone(), &tls)?;
         let ports = ClientPort::all(config, &tls);
         let backend = BrokerBackend {
             access: access.clone(),
@@ -345,7 +345,7 @@ impl Broker {
             data: config.paths.data.clone(),
             ports: ports.clone(),
         };
-        self.serve_admin(bind(config.peers.admin_port)?, membership.clone(), backend).await?;
+        self.serve_admin(bind(config.peers.admin_port)?, membership.clone(), backend)?;
         let process = &self.process;
         process.spawn("access rules", access.clone().follow(process.stop.clone()));
         process.spawn("peer certificate", tls.clone().follow(process.stop.clone()));
@@ -356,7 +356,7 @@ impl Broker {
                 end_process(&reason.to_string());
             }
         });
-        self.serve_clients(config, ordinal, &ports, &access).await?;
+        self.serve_clients(config, ordinal, &ports, &access)?;
         let judge = Judge {
             node: self.node.clone(),
             membership,
@@ -377,7 +377,7 @@ impl Broker {
         Ok(())
     }
 
-    async fn serve_clients(
+    fn serve_clients(
         &self,
         config: &Config,
         ordinal: Ordinal,
@@ -397,7 +397,7 @@ impl Broker {
             let context = context.of_listener(&port.settings, Arc::new(AccessGuard(access.accepting(accepted))));
             for (number, transport) in port.sockets() {
                 let address = address(config, number, ordinal)?;
-                let listener = Listener::bind(address, transport, context.clone(), port.clients.clone()).await;
+                let listener = Listener::bind(address, transport, context.clone(), port.clients.clone());
                 let listener = listener.map_err(|source| Error::Listen { address, source })?;
                 info!(listener = port.settings.name, protocol = port.settings.protocol.as_str(), %address, "listening for clients");
                 let running =
@@ -413,21 +413,21 @@ impl Broker {
         Ok(())
     }
 
-    async fn serve_peers(&self, address: SocketAddr, membership: Arc<Membership>, tls: &Tls) -> Result<(), Error> {
-        let listener = listen(address).await?;
+    fn serve_peers(&self, address: SocketAddr, membership: Arc<Membership>, tls: &Tls) -> Result<(), Error> {
+        let listener = listen(address)?;
         let routes = node::peer_services(&self.node, membership);
         let serving = peer::serve(listener, tls.clone(), Role::Broker, routes, self.process.stop.clone());
         self.process.spawn("peer port", complain("peer", serving));
         Ok(())
     }
 
-    async fn serve_admin(
+    fn serve_admin(
         &self,
         address: SocketAddr,
         membership: Arc<Membership>,
         backend: BrokerBackend,
     ) -> Result<(), Error> {
-        let listener = listen(address).await?;
+        let listener = listen(address)?;
         let tls = backend.tls.clone();
         let inspect = InspectService { node: self.node.clone(), access: backend.access.clone() };
         let service = AdminService { node: self.node.clone(), membership, backend: Arc::new(backend) };
@@ -468,8 +468,8 @@ pub(crate) fn address(config: &Config, port: u16, ordinal: Ordinal) -> Result<So
     Ok(SocketAddr::new(bind, config.peers.port_of(port, ordinal.get())))
 }
 
-async fn listen(address: SocketAddr) -> Result<TcpListener, Error> {
-    covey_contract::listen::listen(address).await.map_err(|source| Error::Listen { address, source })
+fn listen(address: SocketAddr) -> Result<TcpListener, Error> {
+    covey_contract::listen::listen(address).map_err(|source| Error::Listen { address, source })
 }
 
 /// Serves a port and logs its error. The end of the task ends the process.

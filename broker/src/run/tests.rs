@@ -22,7 +22,7 @@ async fn answer(address: SocketAddr, path: &str) -> String {
 #[tokio::test]
 async fn a_broker_whose_disk_is_being_opened_is_live_and_not_ready() {
     let process = Arc::new(Process::new(Metrics::new("0", "0").unwrap()));
-    let http = listen("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let http = listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = http.local_addr().unwrap();
     let (done, disk) = tokio::sync::oneshot::channel::<()>();
     let (starting, opening) = (process.clone(), async { disk.await.map_err(|_| Error::Bind("x".into())) });
@@ -44,7 +44,7 @@ async fn a_broker_whose_disk_is_being_opened_is_live_and_not_ready() {
 #[tokio::test]
 async fn a_disk_that_is_refused_ends_the_start() {
     let process = Process::new(Metrics::new("0", "0").unwrap());
-    let http = listen("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let http = listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let refused = process.open(http, std::future::ready(Err::<(), _>(Error::Name("x".into())))).await;
     assert!(matches!(refused, Err(Error::Name(_))));
     assert!(process.readiness.failing().contains(&Check::Disk));

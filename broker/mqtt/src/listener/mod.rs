@@ -68,13 +68,13 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
     ///
     /// # Errors
     /// Fails if the address cannot be bound.
-    pub async fn bind(
+    pub fn bind(
         address: SocketAddr,
         transport: Transport,
         context: Arc<Context<N, G>>,
         clients: ClientCount,
     ) -> io::Result<Self> {
-        let socket = listen(address).await?;
+        let socket = listen(address)?;
         Ok(Self { socket, transport: Arc::new(transport), context, clients })
     }
 

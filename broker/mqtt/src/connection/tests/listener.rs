@@ -23,9 +23,9 @@ async fn dial(address: std::net::SocketAddr, version: ProtocolVersion) -> Client
     client
 }
 
-async fn bind(bench: &Bench, transport: Transport) -> Listener<Node, Rules> {
+fn bind(bench: &Bench, transport: Transport) -> Listener<Node, Rules> {
     let any = "127.0.0.1:0".parse().unwrap();
-    Listener::bind(any, transport, Arc::clone(&bench.context), bench.clients.clone()).await.unwrap()
+    Listener::bind(any, transport, Arc::clone(&bench.context), bench.clients.clone()).unwrap()
 }
 
 /// Connects through a proxy that names `client`.
@@ -39,7 +39,7 @@ async fn forwarded(listener: std::net::SocketAddr, client: &str) -> TcpStream {
 #[tokio::test]
 async fn one_port_serves_both_versions_until_it_drains() {
     let bench = Bench::new();
-    let listener = bind(&bench, Transport::default()).await;
+    let listener = bind(&bench, Transport::default());
     let address = listener.local_addr().unwrap();
     let accepting = tokio::spawn(listener.run());
     let mut clients = Vec::new();
@@ -65,7 +65,7 @@ async fn one_port_serves_both_versions_until_it_drains() {
 async fn a_client_behind_a_proxy_has_its_own_address() {
     let bench = Bench::new();
     let proxies = vec!["127.0.0.0/8".parse().unwrap()];
-    let listener = bind(&bench, Transport { proxies, ..Transport::default() }).await;
+    let listener = bind(&bench, Transport { proxies, ..Transport::default() });
     let address = listener.local_addr().unwrap();
     tokio::spawn(listener.run());
     let mut client = Client::new(forwarded(address, "192.0.2.7").await, ProtocolVersion::V5);
@@ -89,7 +89,7 @@ async fn an_address_that_connects_too_fast_is_refused_and_others_behind_its_prox
     let rates = Rates { connections_per_address: NonZeroU32::new(1), ..Rates::default() };
     let bench = Bench::with(Limits { rates, ..limits() });
     let proxies = vec!["127.0.0.0/8".parse().unwrap()];
-    let listener = bind(&bench, Transport { proxies, ..Transport::default() }).await;
+    let listener = bind(&bench, Transport { proxies, ..Transport::default() });
     let address = listener.local_addr().unwrap();
     tokio::spawn(listener.run());
     let mut sockets = Vec::new();
@@ -108,7 +108,7 @@ async fn an_address_that_connects_too_fast_is_refused_and_others_behind_its_prox
 async fn a_banned_address_is_closed_before_it_sends_anything() {
     let bench = Bench::new();
     bench.rules.ban("127.0.0.1");
-    let listener = bind(&bench, Transport::default()).await;
+    let listener = bind(&bench, Transport::default());
     let address = listener.local_addr().unwrap();
     tokio::spawn(listener.run());
     let mut socket = TcpStream::connect(address).await.unwrap();

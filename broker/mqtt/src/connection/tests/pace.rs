@@ -141,7 +141,7 @@ async fn a_listener_frees_the_buckets_of_addresses_that_have_left() {
     let bench = limited(Rates { publishes_per_address: NonZeroU32::new(2), ..Rates::default() });
     let listener =
         Listener::bind((PEER, 0).into(), Transport::default(), bench.context.clone(), ClientCount::default());
-    tokio::spawn(listener.await.unwrap().run());
+    tokio::spawn(listener.unwrap().run());
     burst(&bench, "", "192.0.2.1").await;
     assert_eq!(bench.context.meters().count(), 1);
     sleep(21 * SECOND).await;
