@@ -13,20 +13,20 @@ const TOPIC_BYTES: usize = 64;
 /// Highest retained index of a live copy, by topic. Encoded as the map.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<Box<str>, u64>")]
-pub struct LiveCopies {
+pub struct LiveIndexes {
     highest: BTreeMap<Box<str>, u64>,
     /// Bytes that the topics are charged.
     #[serde(skip)]
     bytes: usize,
 }
 
-impl From<BTreeMap<Box<str>, u64>> for LiveCopies {
+impl From<BTreeMap<Box<str>, u64>> for LiveIndexes {
     fn from(highest: BTreeMap<Box<str>, u64>) -> Self {
         Self { bytes: highest.keys().map(|topic| topic.len() + TOPIC_BYTES).sum(), highest }
     }
 }
 
-impl LiveCopies {
+impl LiveIndexes {
     /// Returns the bytes that the topics are charged.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -86,7 +86,7 @@ mod tests {
             topic in 0_usize..3,
             index in 1_u64..20,
         ) {
-            let mut live = LiveCopies::default();
+            let mut live = LiveIndexes::default();
             for (topic, index) in &copies {
                 live.note(TOPICS[*topic], *index);
             }
@@ -102,7 +102,7 @@ mod tests {
             copies in prop::collection::vec((0_usize..3, 1_u64..20), 0..20),
         ) {
             let noted = |copies: &mut dyn Iterator<Item = &(usize, u64)>| {
-                let mut live = LiveCopies::default();
+                let mut live = LiveIndexes::default();
                 copies.for_each(|(topic, index)| {
                     live.note(TOPICS[*topic], *index);
                 });

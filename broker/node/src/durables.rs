@@ -60,7 +60,8 @@ impl DurableTotals {
     }
 }
 
-/// The newest message of a shard at several times, oldest first.
+/// Samples of a shard, oldest first: a time, and the number of the shard's newest message at that time. They give the age of a
+/// queued message.
 #[derive(Debug, Default)]
 struct Marks(VecDeque<(Duration, u64)>);
 

@@ -163,7 +163,7 @@ fn machines(states: &States, log: Log, format_level: &FormatLevel) -> Vec<(Group
         (GroupId::RETAINED, Box::new(RetainedMachine(states.retained.clone()))),
     ];
     for (number, state) in (0..).zip(&states.shards) {
-        let machine = ShardMachine { replica: state.clone(), format_level: format_level.clone() };
+        let machine = ShardMachine::new(state.clone(), format_level.clone());
         machines.push((GroupId::shard(ShardId::new(number)), Box::new(machine)));
     }
     machines

@@ -53,7 +53,7 @@ pub(super) struct ShardReplica {
     pub state: Mutex<shard::ShardState>,
     /// Bytes of the index of its queues, for readers that must not wait for the state.
     index_bytes: AtomicU64,
-    /// Whether the shard's leader on this node has a term. Otherwise effects are dropped here, which saves a wake-up for each entry.
+    /// True while this node acts as the shard's leader. Only a leader uses effects, so a follower drops them and saves a wake-up.
     is_led: AtomicBool,
     /// To the shard's leader: effects of entries whose rows can be read.
     effects: mpsc::UnboundedSender<Vec<Effect>>,
@@ -81,16 +81,27 @@ impl ShardReplica {
 /// Applies entries to a [`ShardReplica`].
 #[derive(Debug)]
 pub(super) struct ShardMachine {
-    pub replica: Arc<ShardReplica>,
+    replica: Arc<ShardReplica>,
     /// Gets the level of the shard. After a restart its wills are published before the members have reported theirs, and must have
     /// their exactly-once keys.
-    pub format_level: FormatLevel,
+    format_level: FormatLevel,
+    /// Estimated bytes of the rows. It is read while the state is locked anyway.
+    row_bytes: u64,
+}
+
+impl ShardMachine {
+    pub(super) fn new(replica: Arc<ShardReplica>, format_level: FormatLevel) -> Self {
+        Self { replica, format_level, row_bytes: 0 }
+    }
 }
 
 impl StateMachine for ShardMachine {
     fn apply(&mut self, _index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
         let entry = Entry::decode(command).map_err(unreadable)?;
-        let outcomes: Vec<Outcome> = self.replica.state.lock().apply(entry, &mut RowsAdapter(rows));
+        let mut state = self.replica.state.lock();
+        let outcomes: Vec<Outcome> = state.apply(entry, &mut RowsAdapter(rows));
+        self.row_bytes = state.row_bytes();
+        drop(state);
         Ok(covey_core::encode(&outcomes).into())
     }
 
@@ -112,7 +123,7 @@ impl StateMachine for ShardMachine {
     }
 
     fn row_bytes(&self) -> Option<u64> {
-        Some(self.replica.state.lock().row_bytes())
+        Some(self.row_bytes)
     }
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
@@ -122,7 +133,9 @@ impl StateMachine for ShardMachine {
         let but_bodies = rows.filter(|(key, _)| !shard::ShardState::is_body(key));
         let state = shard::ShardState::restore(but_bodies.map(|(key, value)| (key.to_vec(), value.to_vec())));
         failure.map_or(Ok(()), Err)?;
-        *self.replica.state.lock() = state.map_err(unreadable)?;
+        let state = state.map_err(unreadable)?;
+        self.row_bytes = state.row_bytes();
+        *self.replica.state.lock() = state;
         self.on_readable();
         Ok(())
     }
@@ -164,7 +177,7 @@ pub(super) struct MetaMachine {
     replica: Arc<MetaReplica>,
     /// Has the log write how far it is committed.
     write_committed: Box<dyn Fn() + Send>,
-    /// Whether members or epochs may have changed since the last notification.
+    /// True if members or epochs may have changed, and `on_readable` has not announced that yet.
     has_changed: bool,
 }
 
@@ -274,7 +287,7 @@ mod tests {
     use super::*;
 
     fn shard_machine() -> ShardMachine {
-        ShardMachine { replica: ShardReplica::new().0, format_level: FormatLevel::default() }
+        ShardMachine::new(ShardReplica::new().0, FormatLevel::default())
     }
 
     #[test]

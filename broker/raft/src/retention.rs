@@ -20,7 +20,8 @@ const CATCH_UP_FACTOR: u64 = 16;
 /// Rounds without progress after which a replica does not count as catching up. The installation of a snapshot shows none.
 const PATIENCE_ROUNDS: u32 = 60;
 
-/// What the upkeep of a group and its streams to other replicas tell each other.
+/// State that the upkeep of a group shares with the streams to its other replicas. The streams report their progress, and the
+/// upkeep tells them which entries it purges.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// Number of frames of snapshots that were sent.

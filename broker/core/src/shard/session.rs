@@ -7,7 +7,7 @@ use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::command::Will;
-use crate::live_copies::LiveCopies;
+use crate::live_copies::LiveIndexes;
 use crate::rows;
 use crate::subscriptions::Options;
 
@@ -125,14 +125,14 @@ pub(super) type Awaiting = BTreeMap<Box<str>, Awaited>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Awaited {
     /// Live copies that were delivered meanwhile.
-    pub(super) live: LiveCopies,
+    pub(super) live: LiveIndexes,
     /// Topic of the last retained message that was delivered. A row `a` does not have it.
     #[serde(skip)]
     pub(super) after: Option<Box<str>>,
 }
 
 /// Value of a row `u`: the options of a subscription, and the fields of [`Awaited`] while retained messages are to come.
-pub(super) type StoredSubscription = (Options, Option<(LiveCopies, Option<Box<str>>)>);
+pub(super) type StoredSubscription = (Options, Option<(LiveIndexes, Option<Box<str>>)>);
 
 /// A session. Only durable sessions have subscriptions and an inbox here.
 #[derive(Debug)]

@@ -244,8 +244,8 @@ struct State {
 struct Shared {
     /// Directory of the log.
     dir: PathBuf,
-    /// File operations.
-    disk: Arc<dyn Disk>,
+    /// Options of the log.
+    options: Options,
     /// Groups and queue.
     state: Mutex<State>,
     /// Wakes the writer.
@@ -311,7 +311,7 @@ impl Log {
         let marks = opened.groups.iter().map(|(group, state)| (*group, state.mark.clone())).collect();
         let shared = Arc::new(Shared {
             dir: dir.to_owned(),
-            disk: Arc::clone(&options.disk),
+            options,
             state: Mutex::new(State {
                 groups: opened.groups,
                 queue: VecDeque::new(),
@@ -322,7 +322,7 @@ impl Log {
             work: Condvar::new(),
             ledger: Mutex::new(opened.ledger),
         });
-        let writer = Writer::new(Arc::clone(&shared), options, opened.current, marks);
+        let writer = Writer::new(Arc::clone(&shared), opened.current, marks);
         let handle = Arc::new(Handle { shared, thread: Mutex::new(None) });
         Ok((Self { handle }, recovered, writer))
     }

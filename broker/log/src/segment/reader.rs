@@ -73,8 +73,12 @@ impl Group {
         let path = self.shared.dir.join(segment_name(header.seq));
         let failed = |reason: String| io::Error::other(format!("failed to read {}: {reason}", path.display()));
         let damaged = || failed(format!("it is damaged between bytes {} and {}", extent.bytes.start, extent.bytes.end));
-        let part =
-            self.shared.disk.read_part(&path, extent.bytes.clone()).map_err(|error| failed(error.to_string()))?;
+        let part = self
+            .shared
+            .options
+            .disk
+            .read_part(&path, extent.bytes.clone())
+            .map_err(|error| failed(error.to_string()))?;
         let (wanted, mut found, mut offset) = (index..extent.indexes.end.min(end), BTreeMap::new(), 0);
         while offset < part.len() {
             let (body, end) = frame_in_part(&part, extent.bytes.start, header.salt, offset).ok_or_else(damaged)?;

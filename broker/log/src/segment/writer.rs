@@ -2,7 +2,7 @@
 //!
 //! It takes what is queued, writes one frame, fsyncs, records what is durable, and runs the callbacks. Between batches
 //! it starts new segments and unlinks old ones. Invariant: it stops at the first failure. It marks the log as failed,
-//! calls [`Options::on_fatal`], and answers all submissions with the error.
+//! calls [`Options::on_fatal`](super::Options::on_fatal), and answers all submissions with the error.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +15,7 @@ use super::disk::{Disk, DiskFile};
 use super::format::{FrameBuffer, HEADER_BYTES, Header};
 use super::group::{Mark, evict};
 use super::ledger::Ledger;
-use super::{Error, Options, Record, Shared, Submission, segment_name, temporary_path};
+use super::{Error, Record, Shared, Submission, segment_name, temporary_path};
 
 /// Segment to which the writer appends.
 #[derive(Debug)]
@@ -99,8 +99,6 @@ enum Work {
 pub struct Writer {
     /// Queue and segments.
     shared: Arc<Shared>,
-    /// Options of the log.
-    options: Options,
     /// Segment to which it appends.
     current: Current,
     /// Marks of every group after the last written record: the content of a checkpoint at this point.
@@ -116,14 +114,14 @@ impl std::fmt::Debug for Writer {
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, options: Options, current: Current, marks: BTreeMap<u16, Mark>) -> Self {
-        Self { shared, options, current, marks, frame: FrameBuffer::default() }
+    pub(super) fn new(shared: Arc<Shared>, current: Current, marks: BTreeMap<u16, Mark>) -> Self {
+        Self { shared, current, marks, frame: FrameBuffer::default() }
     }
 
     /// Runs until the log is closed or fails.
     pub(super) fn run(mut self) {
         // After a panic in a callback the groups must not wait for an fsync that will never happen.
-        let guard = PanicGuard { shared: Arc::clone(&self.shared), options: self.options.clone() };
+        let guard = PanicGuard { shared: Arc::clone(&self.shared) };
         while self.work() {}
         drop(guard);
     }
@@ -148,7 +146,7 @@ impl Writer {
             Work::Stop => return false,
         };
         if let Err(error) = result {
-            fail(&self.shared, &self.options, &error, batch);
+            fail(&self.shared, &error, batch);
             return false;
         }
         for submission in batch {
@@ -165,7 +163,7 @@ impl Writer {
             if !state.queue.is_empty() {
                 let mut batch = Vec::new();
                 let mut bytes = 0_usize;
-                while bytes < self.options.batch_bytes
+                while bytes < self.shared.options.batch_bytes
                     && let Some(submission) = state.queue.pop_front()
                 {
                     bytes = bytes.saturating_add(submission.bytes);
@@ -188,7 +186,7 @@ impl Writer {
     }
 
     fn write(&mut self, batch: &[Submission]) -> Result<(), Error> {
-        let is_full = self.current.bytes >= self.options.segment_bytes;
+        let is_full = self.current.bytes >= self.shared.options.segment_bytes;
         if is_full {
             self.roll().map_err(|source| failed("start a segment of", source))?;
             self.unlink_purged()?;
@@ -203,10 +201,10 @@ impl Writer {
         self.current.file.append(frame).map_err(|source| failed("write", source))?;
         let started = Instant::now();
         self.current.file.sync().map_err(|source| failed("sync", source))?;
-        (self.options.on_sync)(started.elapsed());
+        (self.shared.options.on_sync)(started.elapsed());
         let written = u64::try_from(frame.len()).unwrap_or(u64::MAX);
         self.current.bytes = self.current.bytes.saturating_add(written);
-        self.frame.shrink(self.options.batch_bytes.saturating_mul(2));
+        self.frame.shrink(self.shared.options.batch_bytes.saturating_mul(2));
         self.shared.ledger.lock().add_frame(written, batch.iter().flat_map(|submission| &submission.records));
         if is_full {
             self.evict();
@@ -230,7 +228,7 @@ impl Writer {
     /// Starts a new segment.
     fn roll(&mut self) -> io::Result<()> {
         let seq = self.current.header.seq.saturating_add(1);
-        self.current = create_segment(self.options.disk.as_ref(), &self.shared.dir, seq, &self.marks)?;
+        self.current = create_segment(self.shared.options.disk.as_ref(), &self.shared.dir, seq, &self.marks)?;
         self.current.begin_in(&mut self.shared.ledger.lock());
         Ok(())
     }
@@ -249,7 +247,7 @@ impl Writer {
     /// Unlinks the oldest segment. The directory is fsynced each time, so that a crash cannot restore an older segment
     /// without the following ones.
     fn unlink(&self, seq: u64) -> Result<(), Error> {
-        let disk = self.options.disk.as_ref();
+        let disk = self.shared.options.disk.as_ref();
         disk.remove(&self.shared.dir.join(segment_name(seq)))
             .map_err(|source| failed("remove a segment of", source))?;
         disk.sync_dir(&self.shared.dir).map_err(|source| failed("remove a segment of", source))?;
@@ -264,14 +262,14 @@ fn failed(operation: &'static str, source: io::Error) -> Error {
 
 /// Marks the log as failed and answers all submissions. The hook is called first, so that the process ends before a
 /// caller sees the error.
-fn fail(shared: &Shared, options: &Options, error: &Error, batch: Vec<Submission>) {
+fn fail(shared: &Shared, error: &Error, batch: Vec<Submission>) {
     let queued = {
         let mut state = shared.state.lock();
         state.failed = Some(error.clone());
         std::mem::take(&mut state.queue)
     };
     tracing::error!(%error, "the log failed");
-    (options.on_fatal)(error);
+    (shared.options.on_fatal)(error);
     for submission in batch.into_iter().chain(queued) {
         submission.finish(Err(error.clone()));
     }
@@ -280,14 +278,13 @@ fn fail(shared: &Shared, options: &Options, error: &Error, batch: Vec<Submission
 /// Marks the log as failed if the writer panics.
 struct PanicGuard {
     shared: Arc<Shared>,
-    options: Options,
 }
 
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let error = failed("serve", io::Error::other("the writer panicked"));
-            fail(&self.shared, &self.options, &error, Vec::new());
+            fail(&self.shared, &error, Vec::new());
         }
     }
 }

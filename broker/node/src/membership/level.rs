@@ -50,7 +50,10 @@ impl FormatLevel {
 
     /// Notes a level that all members are known to have had.
     pub(crate) fn raise_to(&self, level: u32) {
-        self.0.fetch_max(level, Ordering::Relaxed);
+        // Every shard calls this after it has applied entries. A write each time would move the cache line between the cores.
+        if level > self.get() {
+            self.0.fetch_max(level, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn get(&self) -> u32 {

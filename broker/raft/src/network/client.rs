@@ -252,6 +252,8 @@ fn body<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
 impl RaftNetworkV2<Types> for Client {
     type SnapshotData = View;
 
+    /// The trait requires this method, but it is never called: openraft calls it only from the default `stream_append`, which
+    /// this client replaces.
     async fn append_entries(
         &mut self,
         request: Append,

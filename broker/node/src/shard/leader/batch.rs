@@ -51,7 +51,7 @@ pub(super) struct Batch {
     queue: VecDeque<(Operation, Waiter, usize)>,
     /// Bytes of the queue.
     bytes: usize,
-    /// Whether the queue has an operation that was not deferred.
+    /// True if the queue must be proposed. Deferred operations set it only when they fill an entry or are flushed.
     is_due: bool,
     /// Entries in flight, oldest first.
     in_flight: FuturesOrdered<BoxFuture<'static, Completed>>,
@@ -80,7 +80,7 @@ impl Batch {
         time + u64::try_from(clock::now().saturating_sub(since).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether another entry is proposed as soon as the pipeline allows.
+    /// Returns whether the queue must be proposed, which happens as soon as the pipeline has room for another entry.
     pub(super) fn is_due(&self) -> bool {
         self.is_due
     }
