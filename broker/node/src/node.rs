@@ -11,7 +11,7 @@ use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 use futures::future::BoxFuture;
 use tracing::debug;
 
-use crate::lease::Lease;
+use crate::lease::{Lease, Request};
 use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
 use crate::network::Network;
 use crate::publish::{RetainedMessages, Router, message};
@@ -80,6 +80,11 @@ impl Node {
     /// Returns whether this node holds a valid lease now.
     pub fn has_lease(&self) -> bool {
         self.lease.valid_epoch().is_some()
+    }
+
+    /// Returns whether a member may hold a lease, by the count of the meta leader; `None` unless this node leads meta.
+    pub fn may_hold_lease(&self, member: NodeId) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(self.network.ask_grantor(move |answer| Request::MayHoldLease(member, answer)))
     }
 
     /// Returns whether this node knows that all members read the entries of its version.

@@ -8,7 +8,6 @@ use tracing::{info, warn};
 use uuid::Uuid;
 
 use super::Membership;
-use crate::lease::Request;
 
 /// Maximum number of characters that are kept of a refusal.
 const REFUSAL: usize = 200;
@@ -55,8 +54,7 @@ impl Membership {
         let former = members.iter().find(|(node, ordinal)| *ordinal == wanted.1 && *node != wanted.0)?.0;
         let mut silent = Vec::new();
         for (node, ordinal) in &members {
-            let may_hold_lease = self.node.network.ask_grantor(|answer| Request::MayHoldLease(*node, answer)).await;
-            if !may_hold_lease.unwrap_or(true) {
+            if !self.node.may_hold_lease(*node).await.unwrap_or(true) {
                 silent.push(*ordinal);
             } else if *node == former {
                 return Some(format!("still counts on the former disk of node {ordinal}, whose lease may be valid"));

@@ -27,6 +27,49 @@ pub(crate) async fn cluster(configure: impl FnOnce(&mut Config)) -> TestCluster 
     cluster
 }
 
+/// Runs a scenario on a new [`cluster`] until it returns `Some`, at most three times. It returns `None` if a stall or an
+/// extra election has kept it from setting its situation up. A failed assertion fails the test at once.
+pub(crate) async fn undisturbed(configure: fn(&mut Config), scenario: impl AsyncFn(&mut TestCluster) -> Option<()>) {
+    for _ in 0..3 {
+        let mut attempt = Box::pin(cluster(configure)).await;
+        if Box::pin(scenario(&mut attempt)).await.is_some() {
+            return;
+        }
+        for ordinal in 0..3 {
+            if attempt.nodes[ordinal].is_some() {
+                attempt.stop(ordinal).await;
+            }
+        }
+    }
+    panic!("the scenario has not set its situation up in three attempts");
+}
+
+/// A group and one of its Raft terms.
+pub(crate) type Term = (GroupId, u64);
+
+/// Moves the leadership of a group to a node, and returns the term in which that node leads.
+pub(crate) async fn term_of(cluster: &TestCluster, group: GroupId, ordinal: usize) -> Term {
+    cluster.lead(group, ordinal).await;
+    (group, cluster.node(ordinal).group_status(group).term)
+}
+
+/// Waits for work that relies on the leaders of these terms. Returns `None` if one of the terms is over before the work.
+pub(crate) async fn during<T>(cluster: &TestCluster, terms: &[Term], work: impl Future<Output = T>) -> Option<T> {
+    let is_over = || {
+        let mut nodes = cluster.nodes.iter().flatten();
+        nodes.any(|running| terms.iter().any(|(group, term)| running.node.group_status(*group).term > *term))
+    };
+    let election = async {
+        while !is_over() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        done = work => (!is_over()).then_some(done),
+        () = election => None,
+    }
+}
+
 /// Makes nodes keep their clients over a lapse of their lease. Not for a test that stops a node: a lease that has
 /// lapsed returns only when the epoch of that node is over.
 pub(crate) fn keep_clients(config: &mut Config) {

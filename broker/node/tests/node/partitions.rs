@@ -12,7 +12,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
-use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until};
+use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until, within};
 
 const SHARDS: u16 = 3;
 
@@ -147,16 +147,32 @@ async fn three_nodes_that_are_each_alone_acknowledge_nothing_and_lose_nothing() 
     count(&cluster, &mut workers, 6).await;
 }
 
+/// Waits until the meta leader grants leases to node 0, and counts that of node 2 as over.
+async fn until_node_2_is_not_leased(cluster: &TestCluster) {
+    let (restarted, cut_off) = (cluster.node(0).id(), cluster.node(2).id());
+    loop {
+        for leader in [cluster.node(0), cluster.node(1)] {
+            if leader.may_hold_lease(cut_off).await == Some(false)
+                && leader.may_hold_lease(restarted).await == Some(true)
+            {
+                return;
+            }
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// Node 2 is cut off for longer than its lease, but keeps its epoch and its clients. Meanwhile node 0 starts again, which makes it
 /// forget the filters of node 2.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transient_session_that_outlives_a_lapse_of_its_lease_misses_nothing() {
+    let lease = Duration::from_secs(3);
     let mut cluster = TestCluster::with_links(|config| {
-        config.fence.lease = Duration::from_secs(3);
+        config.fence.lease = lease;
         config.fence.close_clients_after = Duration::from_mins(1);
     })
     .await;
-    let mut subscriber = cluster.connect(2, "subscriber", 0).await;
+    let mut subscriber = cluster.admit(2, request("subscriber", 0)).await;
     subscriber.session.subscribe(vec![filter("jobs")]).await;
     cluster.links().cut(2, 0);
     cluster.links().cut(2, 1);
@@ -164,8 +180,9 @@ async fn a_transient_session_that_outlives_a_lapse_of_its_lease_misses_nothing()
     cluster.start(0).await;
     let publish = async { cluster.admitted(0, "publisher").await.session.publish(message("jobs", "1"), None).await };
     let heal = async {
-        // An election, and three leases.
-        sleep(Duration::from_secs(11)).await;
+        within("node 2 is not leased any more", until_node_2_is_not_leased(&cluster)).await;
+        // Node 0 learns that from its next grant, and must not serve then. Only time can show that it does not.
+        sleep(lease).await;
         cluster.links().heal();
     };
     assert_eq!(tokio::join!(publish, heal).0, Published::Accepted);
@@ -309,6 +326,8 @@ async fn qos_2_arrives_once_and_in_order_while_a_link_flaps() {
     let (cluster, load) = (cluster().await, Load::default());
     let flapping = async {
         for down in [50, 300, 20, 1000, 100, 500, 20, 300].map(Duration::from_millis) {
+            // An election may have moved the leaders to where no job needs this link.
+            cluster.lead(GroupId::RETAINED, 1).await;
             cluster.links().cut(0, 1);
             sleep(down).await;
             cluster.links().heal();

@@ -270,10 +270,17 @@ async fn write_state(writer: &impl Session, number: u32) {
 }
 
 /// Subscribes, takes one copy, and unsubscribes. Returns the number and the RETAIN flag of the copy.
-async fn first_copy(subscriber: &mut Connected<NodeSession>) -> (u32, bool) {
-    subscribe(&subscriber.session, filter("state")).await;
-    let copy = delivery(subscriber).await;
-    subscriber.session.acknowledge(copy.packet_id.unwrap());
+///
+/// A SUBSCRIBE that is repeated to a new leader may bring a second copy. The identifier tells it from that of this round.
+async fn first_copy(subscriber: &mut Connected<NodeSession>, round: u32) -> (u32, bool) {
+    subscribe(&subscriber.session, Subscription { identifier: Some(round), ..filter("state") }).await;
+    let copy = loop {
+        let copy = delivery(subscriber).await;
+        subscriber.session.acknowledge(copy.packet_id.unwrap());
+        if copy.subscription_identifiers == [round] {
+            break copy;
+        }
+    };
     unsubscribe(&subscriber.session, "state").await;
     (std::str::from_utf8(&copy.message.payload).unwrap().parse().unwrap(), copy.message.retain)
 }
@@ -298,7 +305,7 @@ async fn a_subscription_right_after_a_retained_write_on_another_node_gets_no_old
             }
             write_state(&writer.session, round).await;
             behind += u32::from(round > FAST_ROUNDS && applied(1) < applied(0));
-            let found = join_all(subscribers.iter_mut().map(first_copy)).await;
+            let found = join_all(subscribers.iter_mut().map(|subscriber| first_copy(subscriber, round))).await;
             assert_eq!(found, [(round, true); 2], "durable and transient");
         }
     };

@@ -8,7 +8,9 @@ use covey_mqtt::session::{Published, Session};
 use covey_types::GroupId;
 use futures::future::join_all;
 
-use crate::one_shard::{self, SHARD, keep_clients, publish, subscribe, take, totals, unsubscribe};
+use crate::one_shard::{
+    self, SHARD, during, keep_clients, publish, subscribe, take, term_of, totals, undisturbed, unsubscribe,
+};
 use crate::test_cluster::{TestCluster, filter, message, request, until, within};
 
 /// Lets two sessions hand one filter back and forth, and publishes after each SUBACK, until `is_over` is set.
@@ -61,12 +63,9 @@ async fn a_publish_after_a_suback_arrives_while_its_route_comes_and_goes_and_lea
 }
 
 /// The leader commits with node 1, and does not reach the leader of meta on node 0.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn subscriptions_get_their_routes_when_the_leader_dies_between_their_commit_and_meta() {
-    // The SUBACK waits until the lease of the dead node is over.
-    let mut cluster = one_shard::cluster(|config| config.fence.lease = Duration::from_secs(4)).await;
+async fn die_between_commit_and_meta(cluster: &mut TestCluster) -> Option<()> {
     let publishers = [cluster.admitted(0, "publisher-0").await, cluster.admitted(1, "publisher-1").await];
-    cluster.lead(SHARD, 2).await;
+    let terms = [term_of(cluster, GroupId::META, 0).await, term_of(cluster, SHARD, 2).await];
     let leaving = cluster.admitted(1, "leaving").await;
     let mut coming = cluster.admitted(1, "coming").await;
     // Its node dies, so its SUBSCRIBE is not repeated: the new leader has to find the filter in the state.
@@ -74,15 +73,24 @@ async fn subscriptions_get_their_routes_when_the_leader_dies_between_their_commi
     subscribe(&leaving.session, filter("crossed")).await;
 
     cluster.links().cut(2, 0);
-    unsubscribe(&leaving.session, "crossed").await;
-    let suback = tokio::spawn(coming.session.subscribe(vec![filter("crossed"), filter("fresh")]));
-    let unanswered = tokio::spawn(stranded.session.subscribe(vec![filter("stranded")]));
-    until("the subscriptions are committed", || totals(&cluster).is_some_and(|totals| totals.subscriptions == 3)).await;
-    for topic in ["fresh", "stranded"] {
-        let published = publish(&publishers[0].session, message(topic, "early")).await;
+    let committing = async {
+        unsubscribe(&leaving.session, "crossed").await;
+        let suback = tokio::spawn(coming.session.subscribe(vec![filter("crossed"), filter("fresh")]));
+        let unanswered = tokio::spawn(stranded.session.subscribe(vec![filter("stranded")]));
+        let are_committed = || totals(cluster).is_some_and(|totals| totals.subscriptions == 3);
+        until("the subscriptions are committed", are_committed).await;
+        let mut early = Vec::new();
+        for topic in ["fresh", "stranded"] {
+            early.push((topic, publish(&publishers[0].session, message(topic, "early")).await));
+        }
+        let is_answered = suback.is_finished() || unanswered.is_finished();
+        (suback, early, is_answered)
+    };
+    let (suback, early, is_answered) = during(cluster, &terms, Box::pin(committing)).await?;
+    for (topic, published) in early {
         assert_eq!(published, Published::NoMatchingSubscribers, "{topic} has no route yet");
     }
-    assert!(!suback.is_finished() && !unanswered.is_finished(), "there is no SUBACK without a route");
+    assert!(!is_answered, "there is no SUBACK without a route");
     cluster.stop(2).await;
 
     assert_eq!(within("SUBACK", suback).await.unwrap(), [ReasonCode::GrantedQos1; 2]);
@@ -97,21 +105,38 @@ async fn subscriptions_get_their_routes_when_the_leader_dies_between_their_commi
         assert_eq!(take(&mut coming).await, "fresh");
         assert_eq!(take(&mut returned).await, "stranded");
     }
+    Some(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscriptions_get_their_routes_when_the_leader_dies_between_their_commit_and_meta() {
+    // The SUBACK waits until the lease of the dead node is over.
+    undisturbed(|config| config.fence.lease = Duration::from_secs(4), die_between_commit_and_meta).await;
 }
 
 /// The calls of node 1 still reach the meta leader, so it goes on to ask for leases.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_does_not_get_the_routes_loses_its_lease_before_the_subacks_of_others_go_on() {
-    let cluster = one_shard::cluster(keep_clients).await;
+async fn withhold_routes(cluster: &mut TestCluster) -> Option<()> {
     let mut worker = cluster.admitted(2, "worker").await;
+    // Another leader would bring the routes to node 1.
+    let term = term_of(cluster, GroupId::META, 0).await;
     cluster.all_serve().await;
     cluster.links().cut_calls(0, 1);
     for topic in ["first", "second"] {
-        subscribe(&worker.session, filter(topic)).await;
-        assert!(!cluster.node(1).has_lease(), "a node serves without the route of {topic}");
+        let subscribing = async {
+            subscribe(&worker.session, filter(topic)).await;
+            cluster.node(1).has_lease()
+        };
+        let has_lease = during(cluster, &[term], Box::pin(subscribing)).await?;
+        assert!(!has_lease, "a node serves without the route of {topic}");
     }
     cluster.links().heal();
     let publisher = cluster.admitted(1, "publisher").await;
     assert_eq!(publish(&publisher.session, message("second", "job")).await, Published::Accepted);
     assert_eq!(take(&mut worker).await, "job");
+    Some(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_does_not_get_the_routes_loses_its_lease_before_the_subacks_of_others_go_on() {
+    undisturbed(keep_clients, withhold_routes).await;
 }

@@ -334,13 +334,15 @@ impl TestCluster {
 
     /// Connects with any request, as [`admitted`](Self::admitted) does.
     pub(crate) async fn admit(&self, ordinal: usize, request: ConnectRequest) -> Connected<NodeSession> {
-        for _ in 0..40 {
-            match self.sessions(ordinal).connect(request.clone()).await {
-                Err(ReasonCode::ServerUnavailable) => tokio::time::sleep(Duration::from_millis(500)).await,
-                connected => return connected.unwrap(),
+        let trying = async {
+            loop {
+                match self.sessions(ordinal).connect(request.clone()).await {
+                    Err(ReasonCode::ServerUnavailable) => tokio::time::sleep(Duration::from_millis(500)).await,
+                    connected => return connected.unwrap(),
+                }
             }
-        }
-        panic!("node {ordinal} does not serve");
+        };
+        within(&format!("node {ordinal} serves"), Box::pin(trying)).await
     }
 
     /// Returns the ordinals of the three nodes, the one that leads the most shards last.
@@ -416,16 +418,15 @@ pub(crate) fn filter(filter: &str) -> Subscription {
     }
 }
 
-/// Waits up to 10 s for the next delivery.
+/// Waits for the next delivery. After the death of a node, a lease that has lapsed takes more than 10 s to return.
 pub(crate) async fn delivery<S>(connected: &mut Connected<S>) -> Delivery {
-    let event = tokio::time::timeout(Duration::from_secs(10), connected.events.recv()).await;
-    match event.expect("no delivery within 10 s").expect("the session was closed") {
+    match within("a delivery", connected.events.recv()).await.expect("the session was closed") {
         Event::Deliver(delivery) => *delivery,
         other => panic!("{other:?}"),
     }
 }
 
-/// Waits up to 10 s for the next delivery; returns its payload and packet id.
+/// Waits for the next delivery; returns its payload and packet id.
 pub(crate) async fn receive<S>(connected: &mut Connected<S>) -> (String, PacketId) {
     let delivery = delivery(connected).await;
     (String::from_utf8(delivery.message.payload.to_vec()).unwrap(), delivery.packet_id.unwrap())

@@ -280,8 +280,10 @@ async fn a_replica_that_answers_but_falls_further_behind_does_not_hold_the_log_f
     cluster.net.slow.write().insert(1 + leader % 3);
     let (mut written, purged) = (0, || cluster.cluster(leader).status(GROUP).purged);
     let mut ticks = interval(Duration::from_millis(20));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while purged() < 100 {
-        assert!(written < 400, "the log is purged up to {} of {written} entries", purged());
+        // A purge waits for a checkpoint, which this leaves at least 12 s.
+        assert!(written < 700, "the log is purged up to {} of {written} entries", purged());
         written = cluster.write(GROUP, command(1, 0, 128 << 10)).await.index;
         ticks.tick().await;
     }

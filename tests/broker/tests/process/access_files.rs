@@ -14,9 +14,10 @@ use covey_tests::client::{Client, Options};
 use covey_tests::local::{Local, free_port};
 use covey_tests::wait::until;
 
-use super::{folder, manifest, metric};
+use super::{folder, manifest, series};
 
 const LIMIT: Duration = Duration::from_secs(30);
+const REVISION: &str = "mqtt_broker_acl_revision";
 /// The part with the dispatcher.
 const FIRST: &str = "users-0.json";
 /// The part with the worker.
@@ -56,7 +57,7 @@ fn changed(document: &Document) -> Document {
 }
 
 async fn is_enforced(local: &Local, document: &Document) -> Result<()> {
-    let look = async || (metric(local, 0, "mqtt_broker_acl_revision").await? == document.revision).then_some(());
+    let look = async || (series::<u64>(local, 0, REVISION).await == [document.revision]).then_some(());
     until("the complete set is enforced", LIMIT, look).await
 }
 
@@ -110,7 +111,7 @@ async fn half_updated_access_files_evict_no_client_and_the_complete_set_takes_ef
     write(&mount, &new, &[SECOND])?;
     waits_for_part(&local, FIRST).await?;
     deliver(&mut dispatcher, &mut [&mut kept, &mut ousted], "one part is missing").await?;
-    assert_eq!(metric(&local, 0, "mqtt_broker_acl_revision").await, Some(old.revision));
+    assert_eq!(series::<u64>(&local, 0, REVISION).await, [old.revision]);
 
     write(&mount, &new, &[FIRST])?;
     is_enforced(&local, &new).await?;

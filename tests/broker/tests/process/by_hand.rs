@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::metric;
+use super::series;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -61,7 +61,7 @@ impl Broker {
 
     /// Waits until the broker on the HTTP port of `ordinal` is ready.
     pub(crate) async fn becomes_ready(&self, local: &Local, ordinal: usize) -> Result<()> {
-        let is_ready = async || metric(local, ordinal, "mqtt_broker_ready").await.filter(|ready| *ready == 1);
+        let is_ready = async || (series::<u64>(local, ordinal, "mqtt_broker_ready").await == [1]).then_some(());
         until(&format!("broker {ordinal} is ready"), LIMIT, is_ready).await.with_context(|| self.said())?;
         Ok(())
     }

@@ -61,13 +61,19 @@ pub(crate) async fn subscribe(address: &str, options: &Options) -> Result<()> {
     worker.leave().await
 }
 
+/// Returns the options of the two users of the quickstart. The worker has a session that is subscribed to the jobs.
+pub(crate) async fn worker_and_dispatcher(local: &Local) -> Result<(Options, Options)> {
+    let worker = Options::new("deploy.docer.wps.cn", "worker", &local.password("worker")?);
+    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
+    subscribe(&local.address(0), &worker).await?;
+    Ok((worker, dispatcher))
+}
+
 #[tokio::test]
 async fn acknowledged_messages_survive_the_death_of_a_broker_under_load() -> Result<()> {
     let folder = folder().await?;
     let local = Local::start(&quickstart(), &folder.path().join("data"), free_port()?).await?;
-    let worker = Options::new("deploy.docer.wps.cn", "worker", &local.password("worker")?);
-    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
-    subscribe(&local.address(0), &worker).await?;
+    let (worker, dispatcher) = worker_and_dispatcher(&local).await?;
     let publish = publish_all(local.addresses(), dispatcher, 0..MESSAGES);
     let kill = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -93,9 +99,7 @@ async fn sessions_and_queues_survive_the_death_of_everything() -> Result<()> {
     let folder = folder().await?;
     let (data, port) = (folder.path().join("data"), free_port()?);
     let local = Local::start(&quickstart(), &data, port).await?;
-    let worker = Options::new("deploy.docer.wps.cn", "worker", &local.password("worker")?);
-    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
-    subscribe(&local.address(1), &worker).await?;
+    let (worker, dispatcher) = worker_and_dispatcher(&local).await?;
     publish_all(local.addresses(), dispatcher.clone(), 0..50).await?;
     local.crash().await?;
     let local = Local::start(&quickstart(), &data, port).await?;

@@ -34,6 +34,7 @@ mod two_processes;
 mod users;
 
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use covey_tests::Result;
 use covey_tests::local::Local;
@@ -84,17 +85,18 @@ fn manifest(folder: &Folder, replicas: u32) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns the value of a series of a broker, named with its labels; `None` if the broker does not answer or lacks it.
-async fn metric(local: &Local, ordinal: usize, series: &str) -> Option<u64> {
-    let text = local.metrics(ordinal).await.ok()?;
-    text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+/// Returns the values of the series of a broker whose names begin so; none if it does not answer.
+async fn series<T: FromStr>(local: &Local, ordinal: usize, start: &str) -> Vec<T> {
+    let text = local.metrics(ordinal).await.unwrap_or_default();
+    let lines = text.lines().filter(|line| line.starts_with(start));
+    lines.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
 }
 
 /// Returns the sum of a series over all brokers.
-async fn total(local: &Local, series: &str) -> Option<u64> {
+async fn total(local: &Local, name: &str) -> Option<u64> {
     let mut sum = 0;
     for ordinal in 0..local.addresses().len() {
-        sum += metric(local, ordinal, series).await?;
+        sum += series::<u64>(local, ordinal, name).await.pop()?;
     }
     Some(sum)
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use covey_tests::client::{Client, Options};
+use covey_tests::client::Client;
 use covey_tests::local::{Local, free_port, run};
 use covey_tests::{Result, wait};
 
-use super::crash::{publish_all, receive_all, subscribe};
+use super::crash::{publish_all, receive_all, worker_and_dispatcher};
 use super::{folder, quickstart};
 
 const LIMIT: Duration = Duration::from_mins(1);
@@ -33,9 +33,7 @@ fn documented_arguments(data: &Path) -> Result<Vec<String>> {
 async fn two_of_three_disks_are_lost_and_the_third_continues_the_cluster() -> Result<()> {
     let folder = folder().await?;
     let local = Local::start(&quickstart(), &folder.path().join("data"), free_port()?).await?;
-    let worker = Options::new("deploy.docer.wps.cn", "worker", &local.password("worker")?);
-    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
-    subscribe(&local.address(0), &worker).await?;
+    let (worker, dispatcher) = worker_and_dispatcher(&local).await?;
     publish_all(local.addresses(), dispatcher.clone(), 0..100).await?;
     let has_all = async || {
         let committed = indexes(&local, 0, "mqtt_broker_raft_commit_index").await?;

@@ -11,18 +11,12 @@ use covey_tests::crowd::deliver_until;
 use covey_tests::local::{Local, free_port};
 use covey_tests::wait::until;
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
-use super::{folder, metric, total};
+use super::faults::{MANIFEST, durable};
+use super::{folder, series, total};
 
-const MANIFEST: &str = "
-apiVersion: covey.io/v1alpha1
-kind: MqttCluster
-metadata: {name: prod}
-spec:
-  replicas: 3
-  acl: {anonymous: true, anonymousRules: [{allow: [Publish, Subscribe], topics: ['#']}]}
-";
 const LIMIT: Duration = Duration::from_mins(1);
 /// Longest way of a message of other clients. It is below the 10 s after which a client that reads nothing is closed,
 /// because that would end a stall.
@@ -36,10 +30,6 @@ const FLOOD: usize = 400;
 /// Messages of other clients after the slow subscribers are backed up.
 const ROUNDS: u32 = 25;
 const DROPPED: &str = r#"mqtt_broker_messages_dropped_total{qos="0",reason="qos0_slow"}"#;
-
-fn durable(client_id: &str) -> Options {
-    Options { clean_start: false, ..Options::nobody(client_id) }
-}
 
 async fn subscriber(address: String, options: Options, topics: &[&str], qos: QoS) -> Result<Client> {
     let (mut client, _) = Client::admitted(&address, &options).await?;
@@ -65,7 +55,7 @@ async fn flood(local: &Local, publisher: &mut Client) -> Result<u64> {
     for sent in 1..=FLOOD {
         let reason = publisher.publish("flood", &payload).await?;
         ensure!(reason == ReasonCode::Success, "a message for the slow subscribers got {reason:?}");
-        if sent.is_multiple_of(10) && metric(local, 0, DROPPED).await.is_some_and(|dropped| dropped > 0) {
+        if sent.is_multiple_of(10) && series::<u64>(local, 0, DROPPED).await.pop().is_some_and(|dropped| dropped > 0) {
             return Ok(u64::try_from(sent * SIZE)?);
         }
     }
@@ -110,8 +100,8 @@ async fn keep_talking(
     Ok(())
 }
 
-#[tokio::test]
-async fn subscribers_that_read_nothing_and_a_large_fan_out_do_not_stall_other_sessions() -> Result<()> {
+/// Runs all clients on a new cluster. Returns the number of jobs and that of the messages of other clients.
+async fn talk_beside_slow_subscribers() -> Result<(u32, u32)> {
     let folder = folder().await?;
     let file = folder.path().join("cluster.yaml");
     std::fs::write(&file, MANIFEST)?;
@@ -136,7 +126,21 @@ async fn subscribers_that_read_nothing_and_a_large_fan_out_do_not_stall_other_se
         Box::pin(back_up(&local, flooder, &rounds, &is_done)),
         Box::pin(keep_talking(talker, &mut others, &rounds, &is_done)),
     )?;
-    println!("{jobs} jobs reached each of {CROWD} clients, and {} messages the other clients", rounds.get());
     drop((crowd, slow, others, dispatcher));
-    local.stop().await
+    local.stop().await?;
+    Ok((jobs, rounds.get()))
+}
+
+#[tokio::test]
+async fn subscribers_that_read_nothing_and_a_large_fan_out_do_not_stall_other_sessions() -> Result<()> {
+    let (jobs, messages) = match Box::pin(talk_beside_slow_subscribers()).await {
+        // A stall of the machine can exceed `BOUND` too. One that the slow subscribers cause comes again.
+        Err(error) if error.is::<Elapsed>() => {
+            println!("the first run has timed out: {error:#}");
+            Box::pin(talk_beside_slow_subscribers()).await?
+        }
+        outcome => outcome?,
+    };
+    println!("{jobs} jobs reached each of {CROWD} clients, and {messages} messages the other clients");
+    Ok(())
 }

@@ -13,8 +13,8 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::by_hand::{Broker, kill_and_keep_down};
-use super::crash::{publish_all, receive_all, subscribe};
-use super::{folder, metric, quickstart};
+use super::crash::{publish_all, receive_all, worker_and_dispatcher};
+use super::{folder, quickstart, series};
 
 const LIMIT: Duration = Duration::from_mins(2);
 /// Time for which the first broker is watched: a lease, which is several election timeouts.
@@ -37,8 +37,8 @@ async fn waits_for_a_majority(local: &Local, ordinal: usize, options: &Options) 
     while Instant::now() < end {
         let (_, answer) = Client::open(&address, options).await?;
         ensure!(answer.reason == ReasonCode::ServerUnavailable, "a broker alone answers {:?}", answer.reason);
-        let ready = metric(local, ordinal, "mqtt_broker_ready").await;
-        ensure!(ready == Some(0), "the readiness of a broker alone is {ready:?}");
+        let ready = series::<u64>(local, ordinal, "mqtt_broker_ready").await;
+        ensure!(ready == [0], "the readiness of a broker alone is {ready:?}");
         sleep(Duration::from_millis(200)).await;
     }
     Ok(())
@@ -72,9 +72,7 @@ async fn start_in_turn(local: &Local, order: [usize; 3], dispatcher: &Options, n
 async fn killed_brokers_start_one_after_the_other_in_either_order_and_serve_from_the_second_on() -> Result<()> {
     let folder = folder().await?;
     let local = Local::start(&quickstart(), &folder.path().join("data"), free_port()?).await?;
-    let worker = Options::new("deploy.1", "worker", &local.password("worker")?);
-    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
-    subscribe(&local.address(0), &worker).await?;
+    let (worker, dispatcher) = worker_and_dispatcher(&local).await?;
     timeout(LIMIT, publish_all(local.addresses(), dispatcher.clone(), 0..1)).await??;
 
     let _no_restart = kill_and_keep_down(&local, &[0, 1, 2]).await?;

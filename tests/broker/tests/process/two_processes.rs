@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::by_hand::{Broker, freeze, kill_and_keep_down};
-use super::crash::{publish_all, receive_all, subscribe};
+use super::crash::{publish_all, receive_all, worker_and_dispatcher};
 use super::{folder, manifest, quickstart};
 
 const LIMIT: Duration = Duration::from_mins(2);
@@ -48,11 +48,9 @@ async fn start_second(file: &Path, data: &Path, owner: u32) -> Result<()> {
 async fn a_second_broker_on_a_data_directory_ends_and_changes_nothing_and_the_first_serves_on() -> Result<()> {
     let folder = folder().await?;
     let local = Local::start(&manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
-    let worker = Options::new("deploy.1", "worker", &local.password("worker")?);
-    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
+    let (worker, dispatcher) = worker_and_dispatcher(&local).await?;
     let (file, first) = (local.config(0), local.pid(0)?);
     let data = Config::load(&file)?.paths.data;
-    subscribe(&local.address(0), &worker).await?;
     let (mut publisher, _) = Client::admitted(&local.address(0), &dispatcher).await?;
     assert_eq!(publisher.publish("jobs/n", "0").await?, ReasonCode::Success);
     start_second(&file, &data, first).await?;
@@ -152,9 +150,7 @@ async fn outlive_the_old_process(local: &Local, dispatcher: &Options, worker: &O
 async fn a_frozen_broker_that_was_replaced_on_a_copy_of_its_disk_serves_no_client_and_ends() -> Result<()> {
     let folder = folder().await?;
     let local = Local::start(&quickstart(), &folder.path().join("data"), free_port()?).await?;
-    let worker = Options::new("deploy.1", "worker", &local.password("worker")?);
-    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
-    subscribe(&local.address(0), &worker).await?;
+    let (worker, dispatcher) = worker_and_dispatcher(&local).await?;
     let _no_restart = kill_and_keep_down(&local, &[REPLACED]).await?;
     timeout(LIMIT, Box::pin(outlive_the_old_process(&local, &dispatcher, &worker))).await??;
     local.crash().await

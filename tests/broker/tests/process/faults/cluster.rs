@@ -18,13 +18,13 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::LIMIT;
-use crate::{Folder, folder};
+use crate::{Folder, folder, series};
 
 /// Ordinals of the brokers.
 pub(super) const BROKERS: [usize; 3] = [0, 1, 2];
 
 /// Sessions expire sooner than a clock jumps.
-pub(super) const MANIFEST: &str = "
+pub(crate) const MANIFEST: &str = "
 apiVersion: covey.io/v1alpha1
 kind: MqttCluster
 metadata: {name: prod}
@@ -162,11 +162,9 @@ impl Cluster {
         until(&what, LIMIT, async || self.has_said(broker, text).then_some(())).await
     }
 
-    /// Returns the values of the series of a broker whose names begin so; none if it does not answer.
+    /// Returns [`series`] of a broker; none if it is frozen.
     pub(super) async fn series(&self, broker: usize, start: &str) -> Vec<f64> {
-        let Ok(Ok(text)) = timeout(Duration::from_secs(5), self.local.metrics(broker)).await else { return Vec::new() };
-        let lines = text.lines().filter(|line| line.starts_with(start));
-        lines.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
+        timeout(Duration::from_secs(5), series(&self.local, broker, start)).await.unwrap_or_default()
     }
 
     /// Returns whether a broker passes all its checks of readiness.

@@ -34,7 +34,7 @@ const ROAM: u32 = 400;
 const TOPICS: u64 = 256;
 
 /// Returns the options of a client with a durable session.
-pub(super) fn durable(client_id: &str) -> Options {
+pub(crate) fn durable(client_id: &str) -> Options {
     Options { clean_start: false, ..Options::nobody(client_id) }
 }
 

@@ -16,6 +16,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use covey_tests::Result;
 
+pub(crate) use self::cluster::MANIFEST;
+pub(crate) use self::load::durable;
+
 /// Longest wait for anything. The longest outage takes about 12 s; the rest is for slow machines.
 const LIMIT: Duration = Duration::from_mins(1);
 

@@ -43,6 +43,10 @@ async fn no_acknowledged_message_is_lost_in_a_rollout_from_an_earlier_build_and_
     let local = Local::start_by(Command::new(&former), &manifest, &data, free_port()?).await?;
     let _no_restart = kill_and_keep_down(&local, &BROKERS).await?;
     let mut brokers = BROKERS.into_iter().map(|ordinal| start(&local, &former, ordinal)).collect::<Result<Vec<_>>>()?;
+    // The load does not repeat its first requests.
+    for ordinal in BROKERS {
+        brokers[ordinal].becomes_ready(&local, ordinal).await?;
+    }
     let load = Load::new(local.addresses()).await?;
     let rollouts = async {
         roll(&local, &load, &mut brokers, &binary()?).await?;
