@@ -156,7 +156,7 @@ fn a_forbidden_arrow_is_seen() {
 #[test]
 fn the_inner_crates_know_no_runtime_and_no_sockets() -> Result<()> {
     let tree = tree()?;
-    for inner in ["covey-codec", "covey-core", "covey-types"] {
+    for inner in ["covey-checker", "covey-codec", "covey-core", "covey-types"] {
         let mut reached = BTreeSet::from([inner]);
         loop {
             let more: Vec<&str> = tree

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use covey_checker::{EVERYTHING, FORMER_FILTER};
 use covey_codec::packet::PublishProperties;
 use covey_codec::{ProtocolVersion, QoS};
 use covey_mqtt::session::{ConnectRequest, Message};
@@ -17,10 +18,6 @@ use crate::scheduler::now;
 pub(crate) const OPERATIONS: &str = "client operations";
 /// The clients below this number publish.
 pub(crate) const PUBLISHERS: usize = 4;
-/// Filter that only connections ask for whose session was taken over.
-pub(crate) const FORMER_FILTER: &str = "former";
-/// Filter of the [`Role::Reader`].
-pub(crate) const EVERYTHING: &str = "#";
 /// Topic of the [`Role::Device`] and of its wills.
 const PRESENCE: &str = "will/device";
 /// Topics of each publisher. The messages of the first are retained.
@@ -300,7 +297,7 @@ impl Client {
             if self.is_durable() { SessionId::Durable(self.number) } else { SessionId::Transient(connection) };
         self.session = Some(session);
         count(OPERATIONS);
-        record(Event::Connected { session, connection, has_will: self.has_will(), present, filters });
+        record(Event::Connected { session, connection, has_will: self.has_will(), present, filters: Some(filters) });
         for flight in &self.flights {
             if flight.has_pubrec {
                 self.send(ToNode::Pubrel(flight.packet));

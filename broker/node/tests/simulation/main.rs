@@ -1,7 +1,7 @@
 //! A cluster under one seed: real nodes on simulated clocks, disks and links, with clients, faults and a checker.
 //!
 //! ```text
-//!  faults ─► world ─┬─ clients ══ connection ── node ── log ── disk        history ─► invariants
+//!  faults ─► world ─┬─ clients ══ connection ── node ── log ── disk        history ─► covey-checker
 //!                   └─ network ════════════════╝  (a machine, with a scheduler of its own)
 //! ```
 //!
@@ -18,7 +18,6 @@ mod connection;
 mod disk;
 mod faults;
 mod history;
-mod invariants;
 mod machine;
 mod network;
 mod scheduler;
@@ -29,6 +28,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use covey_contract::config::Fence;
 // `disk` looks for it here.
 use covey_log::segment;
 use tempfile::TempDir;
@@ -92,10 +92,11 @@ fn simulate(seed: u64) {
     scheduler::install();
     faults::run(seed, Path::new("."));
     let history = history::take();
-    let broken = invariants::check(&history.events);
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    let report = covey_checker::check(&history.events, Fence::default().lease);
+    assert!(report.violations.is_empty(), "{}", report.violations.join("\n"));
     println!("digest {:08x}", history.digest);
-    for (name, count) in history.counts.into_iter().chain(history::take().counts) {
+    let judged = report.judged.into_iter().map(|(name, count)| (name.to_owned(), count));
+    for (name, count) in history.counts.into_iter().chain(judged) {
         println!("count {count} {name}");
     }
 }

@@ -16,6 +16,8 @@ use crate::memory::resident;
 const VOLUME: u64 = 4096;
 /// Growth in MiB that a broker is allowed, for caches and the log of the acknowledgements. A million messages have 200 MB.
 const GROWTH: u64 = 64;
+/// Topic of the messages.
+const TOPIC: &str = "backlog";
 
 /// Returns the resident memory of each broker in MiB.
 fn memory(cluster: &Cluster) -> Result<Vec<u64>> {
@@ -23,36 +25,41 @@ fn memory(cluster: &Cluster) -> Result<Vec<u64>> {
 }
 
 /// Publishes the messages, as many at once as the broker permits.
-async fn publish(address: &str, messages: u64) -> Result<()> {
+async fn publish(ledger: &Ledger, address: &str, messages: u64) -> Result<()> {
     let (mut client, answer) = Client::answered(address, &Options::nobody("publisher")).await?;
     let (window, mut sent) = (u64::from(answer.properties.receive_maximum.unwrap_or(u16::MAX)), 0);
     for acknowledged in 0..messages {
         while sent < messages.min(acknowledged + window) {
-            client.send(&Packet::Publish(numbered("backlog", QoS::AtLeastOnce, sent)?)).await?;
+            let number = ledger.publish(TOPIC, false);
+            client.send(&Packet::Publish(numbered(TOPIC, QoS::AtLeastOnce, number)?)).await?;
             sent += 1;
         }
         let answer = client.packet(LIMIT).await?;
         ensure!(matches!(&answer, Packet::PubAck(ack) if ack.reason == ReasonCode::Success), "{answer:?}");
+        ledger.acknowledge(acknowledged);
     }
     Ok(())
 }
 
-async fn fill_and_drain(cluster: &Cluster, messages: u64) -> Result<()> {
+async fn fill_and_drain(cluster: &Cluster, ledger: &Ledger, messages: u64) -> Result<()> {
     let address = cluster.local.address(0);
-    let (mut worker, _) = Client::admitted(&address, &durable("worker")).await?;
-    worker.subscribe("backlog").await?;
+    let (mut worker, present) = Client::admitted(&address, &durable("worker")).await?;
+    let session = ledger.connected(Some(0), present);
+    ledger.subscribe(&mut worker, session, TOPIC, QoS::AtLeastOnce).await?;
     worker.leave().await?;
     println!("empty: {:?} MiB", memory(cluster)?);
-    publish(&address, messages).await?;
+    publish(ledger, &address, messages).await?;
 
-    let (full, began, mut ledger) = (memory(cluster)?, Instant::now(), Ledger::default());
+    let (full, began) = (memory(cluster)?, Instant::now());
     let mut peak = full.clone();
-    let (mut worker, _) = Client::admitted(&address, &durable("worker")).await?;
-    while ledger.arrived < messages {
-        let message = worker.delivery(LIMIT).await?.with_context(|| format!("no further message comes: {ledger:?}"))?;
-        ledger.arrive(number_of(&message)?, QoS::AtLeastOnce, message.dup)?;
+    let (mut worker, present) = Client::admitted(&address, &durable("worker")).await?;
+    ledger.connected(Some(0), present);
+    while !ledger.flow(TOPIC).is_drained() {
+        let message = worker.delivery(LIMIT).await?;
+        let message = message.with_context(|| format!("no further message comes: {:?}", ledger.flow(TOPIC)))?;
+        ledger.arrive(session, number_of(&message)?, &message, true)?;
         worker.acknowledge(&message).await?;
-        if ledger.arrived % 5000 == 0 {
+        if ledger.flow(TOPIC).arrived.is_multiple_of(5000) {
             peak = peak.into_iter().zip(memory(cluster)?).map(|(peak, now)| peak.max(now)).collect();
         }
     }
@@ -64,6 +71,7 @@ async fn fill_and_drain(cluster: &Cluster, messages: u64) -> Result<()> {
 #[tokio::test]
 async fn a_backlog_is_drained_with_flat_memory() -> Result<()> {
     let cluster = Cluster::start(VOLUME).await?;
-    let outcome = Box::pin(fill_and_drain(&cluster, setting("COVEY_TEST_BACKLOG")?.unwrap_or(10_000))).await;
-    cluster.finish(outcome).await
+    let ledger = Ledger::default();
+    let outcome = Box::pin(fill_and_drain(&cluster, &ledger, setting("COVEY_TEST_BACKLOG")?.unwrap_or(10_000))).await;
+    cluster.finish(ledger.judge(outcome)).await
 }

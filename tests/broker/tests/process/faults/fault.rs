@@ -1,6 +1,6 @@
 //! The faults that one broker, or two, suffer under the load.
 //!
-//! Each one shows that it has happened, demands what the cluster must do meanwhile, and ends. The load counts the messages.
+//! Each one shows that it has happened, demands what the cluster must do meanwhile, and ends. The load records the messages.
 
 use std::time::Duration;
 

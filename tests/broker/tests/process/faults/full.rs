@@ -32,7 +32,9 @@ const SESSIONS: usize = 8;
 struct Backlog<'a> {
     cluster: &'a Cluster,
     publisher: Client,
-    ledgers: Vec<Ledger>,
+    ledger: Ledger,
+    /// Number of a message that was sent and not acknowledged. It is sent again.
+    pending: Option<u64>,
     /// Session that gets the next message.
     turn: usize,
     /// Random, because the state store compresses.
@@ -45,26 +47,30 @@ fn name(session: usize) -> String {
 
 impl<'a> Backlog<'a> {
     async fn new(cluster: &'a Cluster) -> Result<Self> {
+        let ledger = Ledger::default();
         for session in 0..SESSIONS {
-            let mut client = connect(cluster, &durable(&name(session))).await?.0;
-            client.subscribe(&name(session)).await?;
+            let (mut client, present) = connect(cluster, &durable(&name(session))).await?;
+            let id = ledger.connected(Some(session), present);
+            ledger.subscribe(&mut client, id, &name(session), QoS::AtLeastOnce).await?;
             client.leave().await?;
         }
         let publisher = connect(cluster, &Options::nobody("publisher")).await?.0;
-        let ledgers = (0..SESSIONS).map(|_| Ledger::default()).collect();
-        Ok(Self { cluster, publisher, ledgers, turn: 0, padding: Alphanumeric.sample_string(&mut rand::rng(), SIZE) })
+        let padding = Alphanumeric.sample_string(&mut rand::rng(), SIZE);
+        Ok(Self { cluster, publisher, ledger, pending: None, turn: 0, padding })
     }
 
     /// Publishes the next message once. Returns the answer; `None` if there was none.
     async fn publish(&mut self) -> Option<ReasonCode> {
-        let ledger = &mut self.ledgers[self.turn];
-        let payload = format!("{} {}", ledger.acknowledged, self.padding);
+        let number = self.pending.unwrap_or_else(|| self.ledger.publish(&name(self.turn), false));
+        self.pending = Some(number);
+        let payload = format!("{number} {}", self.padding);
         let answer = self.publisher.publish(&name(self.turn), &payload).await.ok();
         if answer == Some(ReasonCode::Success) {
-            ledger.acknowledged += 1;
+            self.ledger.acknowledge(number);
+            self.pending = None;
             self.turn = (self.turn + 1) % SESSIONS;
         } else if answer.is_none() {
-            ledger.unanswered(ledger.acknowledged);
+            self.ledger.repeat(number, QoS::AtLeastOnce);
         }
         answer
     }
@@ -98,10 +104,11 @@ impl<'a> Backlog<'a> {
         until("a message is taken again", LIMIT, is_taken).await
     }
 
-    /// Receives all that was acknowledged.
-    async fn drain(&mut self) -> Result<()> {
-        let drains = self.ledgers.iter_mut().enumerate().map(|(session, ledger)| drain(self.cluster, session, ledger));
-        try_join_all(drains).await.map(drop)
+    /// Receives all that was acknowledged. Then the checker judges the history so far.
+    async fn drain(&self) -> Result<()> {
+        let drains = (0..SESSIONS).map(|session| drain(self.cluster, session, &self.ledger));
+        let outcome = try_join_all(drains).await.map(drop);
+        self.ledger.judge(outcome)
     }
 }
 
@@ -109,15 +116,16 @@ async fn connect(cluster: &Cluster, options: &Options) -> Result<(Client, bool)>
     Client::anywhere(&cluster.local.addresses(), options, LIMIT).await
 }
 
-async fn drain(cluster: &Cluster, session: usize, ledger: &mut Ledger) -> Result<()> {
-    while ledger.arrived < ledger.acknowledged {
+async fn drain(cluster: &Cluster, session: usize, ledger: &Ledger) -> Result<()> {
+    let flow = || ledger.flow(&name(session));
+    while !flow().is_drained() {
         let (mut client, present) = connect(cluster, &durable(&name(session))).await?;
-        ensure!(present, "the session is lost");
-        while ledger.arrived < ledger.acknowledged {
+        let id = ledger.connected(Some(session), present);
+        while !flow().is_drained() {
             let Ok(message) = client.delivery(LIMIT).await else { break };
-            let message = message.with_context(|| format!("no further message comes: {ledger:?}"))?;
+            let message = message.with_context(|| format!("no further message comes: {:?}", flow()))?;
             let (number, _) = str::from_utf8(&message.payload)?.split_once(' ').context("no number")?;
-            ledger.arrive(number.parse()?, QoS::AtLeastOnce, message.dup)?;
+            ledger.arrive(id, number.parse()?, &message, true)?;
             // The next read fails too.
             client.acknowledge(&message).await.unwrap_or_default();
         }
@@ -167,7 +175,8 @@ async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
     let mut backlog = Backlog::new(cluster).await?;
     backlog.fill().await?;
     cluster.says(0, "the volume is nearly full").await?;
-    wait_for_checkpoints(cluster, backlog.ledgers.iter().map(|ledger| ledger.acknowledged).sum()).await?;
+    let queued = (0..SESSIONS).map(|session| backlog.ledger.flow(&name(session)).acknowledged).sum();
+    wait_for_checkpoints(cluster, queued).await?;
     if let Some(seconds) = setting("COVEY_TEST_FULL_SECONDS")? {
         sleep(Duration::from_secs(seconds)).await;
     }

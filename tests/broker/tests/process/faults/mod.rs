@@ -1,4 +1,4 @@
-//! Real faults of running brokers, while every acknowledged message is counted.
+//! Real faults of running brokers, while the clients record their history for the checker.
 #![expect(clippy::indexing_slicing, clippy::print_stdout, reason = "as in a test function: a panic fails the test")]
 
 mod backlog;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Verdict, taken};
-use crate::history::{Event, count};
+use super::{Counts, Verdict, count, taken};
+use crate::Event;
 
-pub(super) fn check(events: &[Event]) -> Verdict {
+pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
     let published: BTreeSet<_> = taken(events).map(|(_, received)| received.message).collect();
     let mut ended = BTreeSet::new();
     for event in events.iter().rev() {
@@ -15,7 +15,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             }
             Event::Connected { connection, has_will: true, .. } => {
                 match (ended.contains(connection), published.contains(connection)) {
-                    (true, true) => count("owed wills"),
+                    (true, true) => count(judged, "owed wills"),
                     (true, false) => return Err(format!("connection {connection} has ended without its will")),
                     (false, true) => {
                         return Err(format!("connection {connection} lives and its will was published"));

@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use covey_codec::QoS;
 
-use super::Verdict;
-use crate::client::EVERYTHING;
-use crate::history::{Event, MessageId, SessionId, count};
+use super::{Counts, Verdict, count};
+use crate::{EVERYTHING, Event, MessageId, SessionId};
 
-pub(super) fn check(events: &[Event]) -> Verdict {
+pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
     let (mut topics, mut repeated, mut unread) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
     let mut stored: BTreeMap<&String, MessageId> = BTreeMap::new();
     // Oldest message that a session may get as a retained copy. Copies for its first SUBSCRIBE may arrive after later ones.
@@ -36,7 +35,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             Event::Delivered { session, received, .. } if !received.dup => {
                 let (oldest, message) = (oldest.entry((session, &received.topic)).or_default(), received.message);
                 if received.retain {
-                    count("retained copies");
+                    count(judged, "retained copies");
                     unread.remove(&received.topic);
                     if message < *oldest && !repeated.contains(&message) {
                         return Err(format!("{session:?} got message {message}, which {oldest} had replaced"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Verdict;
-use crate::history::{Event, SessionId};
+use crate::{Event, SessionId};
 
 pub(super) fn check(events: &[Event]) -> Verdict {
     // Whether a session has a filter, unless a request for it has no answer.
@@ -21,7 +21,9 @@ pub(super) fn check(events: &[Event]) -> Verdict {
                     return Err(format!("{session:?} is not present at connection {connection}"));
                 }
                 let wanted = known.entry(session).or_default();
-                if wanted.iter().any(|(filter, has)| filters.contains(filter) != *has) {
+                if let Some(filters) = filters
+                    && wanted.iter().any(|(filter, has)| filters.contains(filter) != *has)
+                {
                     return Err(format!("{session:?} has {filters:?} at connection {connection}, not {wanted:?}"));
                 }
             }

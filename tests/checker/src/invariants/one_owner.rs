@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Verdict;
-use crate::client::FORMER_FILTER;
-use crate::history::Event;
+use crate::{Event, FORMER_FILTER};
 
 pub(super) fn check(events: &[Event]) -> Verdict {
     let mut open = BTreeSet::new();
@@ -13,7 +12,9 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             Event::GrantedToFormer { connection } => {
                 return Err(format!("connection {connection} has subscribed after it was taken over"));
             }
-            Event::Connected { session, filters, .. } if filters.iter().any(|filter| filter == FORMER_FILTER) => {
+            Event::Connected { session, filters: Some(filters), .. }
+                if filters.iter().any(|filter| filter == FORMER_FILTER) =>
+            {
                 return Err(format!("{session:?} has a subscription of a connection that was taken over"));
             }
             Event::Abandoned { connection } => open.insert(connection),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::delivered::Owed;
 use super::{Verdict, taken};
-use crate::history::Event;
+use crate::Event;
 
 pub(super) fn check(events: &[Event], owed: &Owed) -> Verdict {
     let (mut awaited, mut last) = (owed.clone(), BTreeMap::new());

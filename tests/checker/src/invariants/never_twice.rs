@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use covey_codec::QoS;
 
 use super::{Verdict, taken};
-use crate::history::Event;
+use crate::Event;
 
 pub(super) fn check(events: &[Event]) -> Verdict {
     let mut seen = BTreeSet::new();

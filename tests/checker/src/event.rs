@@ -1,0 +1,73 @@
+//! The events of a history, in the order in which they happened.
+//!
+//! A client records a packet before it sends it, and after it has received it.
+
+use std::time::Duration;
+
+use covey_codec::QoS;
+
+/// Filter that only connections ask for whose session was taken over.
+pub const FORMER_FILTER: &str = "former";
+/// Filter of a client that reads all retained messages at the end.
+pub const EVERYTHING: &str = "#";
+
+/// Number of a message, which is also its payload. Later messages have higher ones.
+pub type MessageId = u64;
+/// Number of a connection, and of its will as a message.
+pub type ConnectionId = u64;
+
+/// A session: a durable one lasts for the whole history, a transient one for a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SessionId {
+    Durable(usize),
+    Transient(ConnectionId),
+}
+
+/// A PUBLISH that a client has received.
+#[derive(Debug, Clone)]
+pub struct Received {
+    pub message: MessageId,
+    pub topic: String,
+    pub packet: u16,
+    pub qos: QoS,
+    pub dup: bool,
+    /// Set on a retained copy.
+    pub retain: bool,
+}
+
+/// One step of a history.
+#[derive(Debug, Clone)]
+pub enum Event {
+    /// CONNACK, with the filters that the session has. Only the simulation sees those.
+    Connected {
+        session: SessionId,
+        connection: ConnectionId,
+        has_will: bool,
+        present: bool,
+        filters: Option<Vec<String>>,
+    },
+    /// The client has left a connection open and makes another one.
+    Abandoned { connection: ConnectionId },
+    /// One of the two sides has closed a connection.
+    Closed { connection: ConnectionId },
+    /// A connection got a subscription that it asked for after the CONNACK of its successor.
+    GrantedToFormer { connection: ConnectionId },
+    /// The first PUBLISH of a message.
+    Published { message: MessageId, topic: String, retain: bool },
+    /// A further PUBLISH of it, on a new connection.
+    Repeated { message: MessageId, qos: QoS },
+    /// Its connection has ended without an answer, and it is not repeated.
+    GivenUp { message: MessageId },
+    /// PUBACK or PUBREC.
+    Acknowledged { message: MessageId },
+    /// SUBSCRIBE or UNSUBSCRIBE. A session has one request at a time.
+    Requested { session: SessionId, filter: String, subscribe: bool },
+    /// SUBACK or UNSUBACK.
+    Confirmed { session: SessionId },
+    /// A delivery. It is not new if the client awaits PUBREL for its packet id.
+    Delivered { session: SessionId, received: Received, is_new: bool },
+    /// A node has sent an acknowledgement of any kind.
+    Answered { node: usize, at: Duration },
+    /// Nothing reaches a node in this time.
+    CutOff { node: usize, from: Duration, until: Duration },
+}

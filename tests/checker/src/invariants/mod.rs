@@ -1,0 +1,62 @@
+//! One module for each promise, and [`check`], which runs them all.
+
+mod delivered;
+mod dup;
+mod never_twice;
+mod one_owner;
+mod order;
+mod retained;
+mod session_kept;
+mod silent;
+mod wills;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::{Event, Received, SessionId};
+
+/// The first violation of an invariant, as a sentence.
+type Verdict = Result<(), String>;
+
+/// How often each kind of case occurred. A kind that did not occur has no entry.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+/// The result of [`check`].
+#[derive(Debug)]
+pub struct Report {
+    /// A line for each violated invariant: its name, a colon, and its first violation.
+    pub violations: Vec<String>,
+    /// The cases that were judged: "owed messages", "owed wills", "repeated deliveries" and "retained copies". With them a
+    /// test shows that its history could have failed.
+    pub judged: Counts,
+}
+
+/// Judges a complete history, after which no client waits for a message. `lease` is the length of a node's lease.
+pub fn check(events: &[Event], lease: Duration) -> Report {
+    let (owed, mut judged) = (delivered::owed(events), Counts::new());
+    let verdicts = [
+        ("delivered", delivered::check(events, &owed, &mut judged)),
+        ("dup", dup::check(events, &mut judged)),
+        ("never_twice", never_twice::check(events)),
+        ("one_owner", one_owner::check(events)),
+        ("order", order::check(events, &owed)),
+        ("retained", retained::check(events, &mut judged)),
+        ("session_kept", session_kept::check(events)),
+        ("silent", silent::check(events, lease)),
+        ("wills", wills::check(events, &mut judged)),
+    ];
+    let violations = verdicts.into_iter().filter_map(|(name, verdict)| Some(format!("{name}: {}", verdict.err()?)));
+    Report { violations: violations.collect(), judged }
+}
+
+fn count(judged: &mut Counts, name: &'static str) {
+    *judged.entry(name).or_default() += 1;
+}
+
+/// Live messages that clients have passed to their applications, in order.
+fn taken(events: &[Event]) -> impl Iterator<Item = (SessionId, &Received)> {
+    events.iter().filter_map(|event| match event {
+        Event::Delivered { session, received, is_new: true } if !received.retain => Some((*session, received)),
+        _ => None,
+    })
+}

@@ -1,0 +1,138 @@
+//! For each invariant, histories that keep it and histories that violate it and no other.
+
+use std::time::Duration;
+
+use covey_codec::QoS;
+
+use crate::{Counts, EVERYTHING, Event, FORMER_FILTER, MessageId, Received, SessionId, check};
+
+const LEASE: Duration = Duration::from_secs(3);
+const SESSION: SessionId = SessionId::Durable(0);
+const TOPIC: &str = "topic";
+
+/// Asserts that the history which the parts make up violates exactly these invariants.
+#[track_caller]
+fn violates(expected: &[&str], parts: &[&[Event]]) {
+    let violations = check(&parts.concat(), LEASE).violations;
+    let names: Vec<_> = violations.iter().map(|line| line.split_once(':').unwrap().0).collect();
+    assert_eq!(names, expected, "{violations:?}");
+}
+
+fn subscribed(session: SessionId, filter: &str) -> [Event; 2] {
+    [Event::Requested { session, filter: filter.into(), subscribe: true }, Event::Confirmed { session }]
+}
+
+fn acknowledged(message: MessageId, retain: bool) -> [Event; 2] {
+    [Event::Published { message, topic: TOPIC.into(), retain }, Event::Acknowledged { message }]
+}
+
+fn connected(has_will: bool, present: bool, filters: Option<&[&str]>) -> [Event; 1] {
+    let filters = filters.map(|filters| filters.iter().copied().map(String::from).collect());
+    [Event::Connected { session: SESSION, connection: 9, has_will, present, filters }]
+}
+
+fn received(message: MessageId, packet: u16) -> Received {
+    Received { message, topic: TOPIC.into(), packet, qos: QoS::AtLeastOnce, dup: false, retain: false }
+}
+
+fn delivered(received: Received) -> [Event; 1] {
+    [Event::Delivered { session: SESSION, received, is_new: true }]
+}
+
+fn got(message: MessageId, packet: u16) -> [Event; 1] {
+    delivered(received(message, packet))
+}
+
+#[test]
+fn a_message_that_was_sent_after_the_suback_and_acknowledged_is_owed() {
+    let (suback, puback) = (subscribed(SESSION, TOPIC), acknowledged(1, false));
+    violates(&[], &[&suback, &puback, &got(1, 1)]);
+    violates(&[], &[&puback[..1], &suback, &puback[1..]]);
+    violates(&["delivered"], &[&suback, &puback]);
+    let history = [suback.as_slice(), puback.as_slice(), got(1, 1).as_slice()].concat();
+    assert_eq!(check(&history, LEASE).judged, Counts::from([("owed messages", 1)]));
+}
+
+#[test]
+fn a_transient_session_is_owed_only_the_messages_that_it_has_outlived() {
+    let session = SessionId::Transient(9);
+    let (suback, puback) = (subscribed(session, TOPIC), acknowledged(1, false));
+    violates(&[], &[&suback, &puback]);
+    violates(&["delivered"], &[&suback, &puback, &subscribed(session, "other")]);
+}
+
+#[test]
+fn a_packet_id_comes_again_with_its_message_and_dup() {
+    let again = |message| delivered(Received { dup: true, ..received(message, 1) });
+    violates(&[], &[&got(1, 1), &again(1)]);
+    violates(&["dup"], &[&got(1, 1), &got(1, 1)]);
+    violates(&["dup"], &[&got(1, 1), &again(2)]);
+}
+
+#[test]
+fn a_packet_id_has_a_new_message_when_the_ids_have_come_round() {
+    let round: Vec<Event> = (1..=49_151_u16).flat_map(|packet| got(packet.into(), packet)).collect();
+    violates(&[], &[&round, &got(50_000, 1)]);
+    violates(&["dup"], &[&round, &got(1, 1)]);
+    violates(&["dup"], &[&round, &got(50_000, 1), &got(50_001, 1)]);
+}
+
+#[test]
+fn qos_2_reaches_the_application_once() {
+    let once = |packet| Received { qos: QoS::ExactlyOnce, ..received(1, packet) };
+    let unreleased = Event::Delivered { session: SESSION, received: Received { dup: true, ..once(1) }, is_new: false };
+    violates(&[], &[&delivered(once(1)), &[unreleased]]);
+    violates(&["never_twice"], &[&delivered(once(1)), &delivered(once(2))]);
+}
+
+#[test]
+fn a_connection_that_was_taken_over_changes_nothing_and_is_closed() {
+    let (abandoned, closed) = ([Event::Abandoned { connection: 8 }], [Event::Closed { connection: 8 }]);
+    violates(&[], &[&abandoned, &closed]);
+    violates(&["one_owner"], &[&abandoned]);
+    violates(&["one_owner"], &[&abandoned, &[Event::GrantedToFormer { connection: 8 }], &closed]);
+    violates(&["one_owner"], &[&connected(false, true, Some(&[FORMER_FILTER]))]);
+}
+
+#[test]
+fn first_arrivals_are_in_order() {
+    let sent = [subscribed(SESSION, TOPIC), acknowledged(1, false), acknowledged(2, false)].concat();
+    violates(&[], &[&sent, &got(1, 1), &got(2, 2), &got(1, 3)]);
+    violates(&["order"], &[&sent, &got(2, 1), &got(1, 2)]);
+}
+
+#[test]
+fn a_subscription_gets_the_last_retained_message() {
+    let stored = [acknowledged(1, true), acknowledged(2, true)].concat();
+    let copy = |message| delivered(Received { retain: true, ..received(message, 1) });
+    violates(&[], &[&stored, &subscribed(SESSION, EVERYTHING), &copy(2)]);
+    violates(&["retained"], &[&stored, &subscribed(SESSION, TOPIC), &copy(1)]);
+    violates(&["retained"], &[&stored, &subscribed(SESSION, EVERYTHING)]);
+}
+
+#[test]
+fn a_durable_session_is_present_with_its_subscriptions() {
+    let (first, suback) = (connected(false, false, None), subscribed(SESSION, TOPIC));
+    violates(&[], &[&first, &suback, &connected(false, true, Some(&[TOPIC])), &connected(false, true, None)]);
+    violates(&["session_kept"], &[&first, &first]);
+    violates(&["session_kept"], &[&first, &suback, &connected(false, true, Some(&[]))]);
+}
+
+#[test]
+fn a_node_that_is_cut_off_for_a_lease_answers_nothing() {
+    let cut =
+        |from, until| Event::CutOff { node: 0, from: Duration::from_secs(from), until: Duration::from_secs(until) };
+    let answer = |node, at| [Event::Answered { node, at: Duration::from_secs(at) }];
+    let cuts = [cut(0, 10), cut(1, 5)];
+    violates(&[], &[&cuts, &answer(0, 3), &answer(1, 7), &answer(0, 10)]);
+    violates(&["silent"], &[&cuts, &answer(0, 7)]);
+}
+
+#[test]
+fn a_will_is_published_if_and_only_if_its_connection_has_ended() {
+    let (connack, closed, will) = (connected(true, false, None), [Event::Closed { connection: 9 }], got(9, 1));
+    violates(&[], &[&connack]);
+    violates(&[], &[&connack, &closed, &will]);
+    violates(&["wills"], &[&connack, &closed]);
+    violates(&["wills"], &[&connack, &will]);
+}
