@@ -81,6 +81,11 @@ impl StateStore {
     pub(super) fn group(&self, group: GroupId) -> Result<GroupStore, StoreError> {
         let generation = self.generation(group)?;
         let (current, prefix) = (self.tables_dir(group, generation), format!("g{}-", group.get()));
+        // A process that was killed before the last fsync of a checkpoint has left it visible, but not durable. The tree is about
+        // to delete the former one, and the log will be purged.
+        if current.exists() {
+            sync_dir(&current).map_err(StoreError::file("fsync", &current))?;
+        }
         let tables = Arc::new(Tables::open(self, current.clone(), generation, true)?);
         sync_dir(&self.dir).map_err(StoreError::file("fsync", &self.dir))?;
         for entry in fs::read_dir(&self.dir).map_err(StoreError::file("read", &self.dir))? {
