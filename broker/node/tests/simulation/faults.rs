@@ -48,6 +48,8 @@ enum Fault {
     PowerCut,
     /// All machines do.
     Blackout,
+    /// The process is killed or loses power inside one of its next writes of real files, and starts again at once.
+    InterruptedWrite,
     SlowDisk,
     FailingDisk,
     LostDisk,
@@ -56,7 +58,7 @@ enum Fault {
 }
 
 /// The faults of which each round has two. A disk is lost at most once in a seed, so that a majority is always left.
-const ROUND: [Fault; 14] = [
+const ROUND: [Fault; 15] = [
     Fault::Isolation,
     Fault::CutInbound,
     Fault::CutOutbound,
@@ -68,6 +70,7 @@ const ROUND: [Fault; 14] = [
     Fault::Kill,
     Fault::PowerCut,
     Fault::Blackout,
+    Fault::InterruptedWrite,
     Fault::SlowDisk,
     Fault::FailingDisk,
     Fault::StalledConnections,
@@ -113,6 +116,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
             move_leaders(&world);
         }
         if counted(OPERATIONS) >= MIN_OPERATIONS {
+            world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
             world.run_for(healed.saturating_sub(now()) + Duration::from_secs(2));
             return world.finish();
         }
@@ -187,6 +191,8 @@ fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration)
                 cut_power(world, node, until.min(now() + Duration::from_millis(rand::random_range(0..2000))));
             }
         }
+        // A checkpoint has seven fsyncs.
+        Fault::InterruptedWrite => world.machines[node].fsyncs_left = Some(rand::random_range(0..14)),
         Fault::SlowDisk => world.machines[node].slow_until = until,
         Fault::FailingDisk => world.machines[node].fail_disk(),
         Fault::StalledConnections => world.network.stall_streams(node, until),

@@ -1,6 +1,6 @@
 //! A machine: a disk, and a broker process that is started again whenever it has ended.
 //!
-//! The log is on the simulated disk. Marker and state store are real files.
+//! The log is on the simulated disk. Marker and state store are real files, whose fsyncs `files` records.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error_span, info};
 
 use crate::disk::{Sim, Unsynced};
+use crate::files;
 use crate::history::count;
 use crate::network::Network;
 use crate::scheduler::{Scheduler, now, once_in};
@@ -46,6 +47,8 @@ pub(crate) struct Machine {
     paused_until: Duration,
     /// Time until which a write takes a long time.
     pub(crate) slow_until: Duration,
+    /// Number of fsyncs of blocking work after which the machine crashes, at the next one; `None` if it does not.
+    pub(crate) fsyncs_left: Option<u32>,
 }
 
 struct Process {
@@ -72,6 +75,7 @@ impl Machine {
             process,
             paused_until,
             slow_until,
+            fsyncs_left: None,
         }
     }
 
@@ -114,7 +118,11 @@ impl Machine {
             return self.crash(Unsynced::Lost);
         }
         if once_in(write_time.max(Duration::from_millis(40))) {
-            process.scheduler.run_blocking_work();
+            if files::limit_fsyncs(&mut self.fsyncs_left, || process.scheduler.run_blocking_work()) {
+                self.fsyncs_left = None;
+                let outcomes = [Unsynced::Kept, Unsynced::Lost, Unsynced::Prefix(rand::random_range(1..100))];
+                return self.crash(outcomes[rand::random_range(0..outcomes.len())]);
+            }
             if let Some(reason) = process.identity.obsolete().now_or_never() {
                 assert!(self.is_rolled_back, "node {} was refused: {reason}", self.ordinal);
                 return self.lose_disk();
@@ -134,7 +142,10 @@ impl Machine {
             count("crashes");
             self.disk.cut_after(rand::random_range(0..3));
             process.writer.step();
+            // The scheduler runs the blocking work that is queued.
+            files::limit_fsyncs(&mut Some(rand::random_range(0..8)), || drop(process));
         }
+        files::crash(&self.dir, unsynced);
         (self.disk, self.is_failing) = (self.disk.crash(unsynced), false);
     }
 
@@ -155,7 +166,7 @@ impl Machine {
     pub(crate) fn lose_disk(&mut self) {
         count("lost disks");
         self.crash(Unsynced::Lost);
-        remove(&self.dir);
+        files::remove(&self.dir);
         (self.disk, self.is_rolled_back, self.is_damaged) = (Sim::default(), false, false);
     }
 
@@ -195,8 +206,7 @@ impl Machine {
     pub(crate) fn roll_back(&mut self, log: Sim) {
         count("disks rolled back");
         self.crash(Unsynced::Lost);
-        remove(&self.dir);
-        std::fs::rename(self.dir.with_extension("copy"), &self.dir).unwrap();
+        files::replace(&self.dir, &self.dir.with_extension("copy"));
         (self.disk, self.is_rolled_back) = (log, true);
     }
 
@@ -252,12 +262,6 @@ impl Machine {
             supervisor: Supervisor::new(move |reason| panic!("node {from}: {reason}")),
             shutdown: CancellationToken::new(),
         }
-    }
-}
-
-fn remove(dir: &Path) {
-    if dir.exists() {
-        std::fs::remove_dir_all(dir).unwrap();
     }
 }
 

@@ -17,6 +17,7 @@ mod connection;
 #[path = "../../../log/src/segment/tests/sim.rs"]
 mod disk;
 mod faults;
+mod files;
 mod history;
 mod machine;
 mod network;
@@ -63,8 +64,8 @@ impl Runner {
 
     /// Returns the digest of the seed's trace and its counts; `None` if it fails.
     fn run(&self, seed: u64) -> Option<(String, Counts)> {
-        // In memory where possible: the fsyncs of the state store only take time.
-        let data = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        // `files` needs a tmpfs.
+        let data = tempfile::tempdir_in("/dev/shm").unwrap();
         let output = Command::new("timeout")
             .args(["--foreground", "--verbose", TIME_LIMIT])
             .arg(std::env::current_exe().unwrap())
@@ -90,6 +91,7 @@ fn simulate(seed: u64) {
         std::process::exit(1);
     }));
     scheduler::install();
+    files::install();
     faults::run(seed, Path::new("."));
     let history = history::take();
     let report = covey_checker::check(&history.events, Fence::default().lease);
@@ -133,6 +135,7 @@ fn the_promises_hold_under_faults() {
             "disks rolled back",
             "flipped bits",
             "spread leaders",
+            files::INTERRUPTED,
         ];
         let checks = ["owed messages", "owed wills", "repeated deliveries", "retained copies"];
         for name in faults.into_iter().chain(checks) {

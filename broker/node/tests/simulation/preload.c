@@ -1,9 +1,12 @@
-/* Preloaded into the process of one seed: replaces the randomness and the clocks that libraries get from the C library. */
+/* Preloaded into the process of one seed: replaces the randomness, the clocks and the fsyncs of the C library. */
 
 #define _GNU_SOURCE
+#include <errno.h>
 #include <stdint.h>
 #include <stdlib.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
+#include <sys/un.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -34,4 +37,23 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     time->tv_sec = 1000000000 + ticks * TICK_MS / 1000;
     time->tv_nsec = ticks * TICK_MS % 1000 * 1000000;
     return 0;
+}
+
+/* Hands the descriptor to files.rs, which answers whether the fsync succeeds. One thread runs at a time, so this needs no lock. */
+int fsync(int descriptor) {
+    static int stream = -1;
+    if (stream < 0) {
+        struct sockaddr_un address = {AF_UNIX, "fsyncs"};
+        stream = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+        if (connect(stream, (struct sockaddr *)&address, sizeof address) != 0) abort();
+    }
+    char is_synced;
+    if (write(stream, &descriptor, sizeof descriptor) != sizeof descriptor || read(stream, &is_synced, 1) != 1) abort();
+    if (is_synced) return 0;
+    errno = EIO;
+    return -1;
+}
+
+int fdatasync(int descriptor) {
+    return fsync(descriptor);
 }
