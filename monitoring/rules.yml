@@ -383,6 +383,27 @@ groups:
       summary: >-
         The retained messages of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} are
         near their limit
+  - alert: MqttSessionMemoryNearLimit
+    expr: >-
+      max by (namespace, mqtt_cluster, kind) (mqtt_broker_session_memory_bytes /
+      (mqtt_broker_session_memory_bytes_limit > 0)) > 0.8
+    for: 5m
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        The fullest broker or shard is at {{ $value | humanizePercentage }} of the
+        limit for {{ $labels.kind }}; above 0.8 (as a ratio) refusals will soon begin.
+      runbook_url: >-
+        https://github.com/covey-io/covey/blob/main/docs/runbook/MqttSessionMemoryNearLimit.md
+      summary: >-
+        The memory for {{ $labels.kind }} of {{ $labels.namespace }}/{{
+        $labels.mqtt_cluster }} is nearly used up
 - name: mqtt-clients
   rules:
   - alert: MqttConnectionsNearLimit

@@ -8,14 +8,14 @@ use std::time::Duration;
 use covey_log::segment::Log;
 use covey_log::space::Space;
 use covey_log::spare;
-use covey_node::{DurableTotals, Node};
+use covey_node::{DurableTotals, MemoryKind, MemoryUse, Node};
 use covey_peer::Tls;
 use covey_types::{GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::client_port::ClientPort;
-use crate::metrics::{Metrics, SessionKind, SessionState, gauge_value};
+use crate::metrics::{Label as _, Metrics, SessionKind, SessionState, gauge_value};
 
 /// Interval of sampling.
 const SAMPLE: Duration = Duration::from_secs(2);
@@ -68,6 +68,11 @@ impl Sampling {
         let transient = self.node.transient_sessions();
         sessions.sessions.get(SessionState::Online).get(SessionKind::Transient).set(gauge_value(transient));
         sessions.subscriptions.set(gauge_value(durable.subscriptions));
+        for &kind in MemoryKind::ALL {
+            let MemoryUse { used, limit } = MemoryUse::read(&self.node, kind);
+            sessions.memory_bytes.get(kind).set(gauge_value(used));
+            sessions.memory_bytes_limit.get(kind).set(gauge_value(limit));
+        }
         let messages = &self.metrics.messages;
         messages.queued.set(gauge_value(durable.queued));
         messages.queued_bytes.set(gauge_value(durable.queued_bytes));

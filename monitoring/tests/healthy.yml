@@ -15,6 +15,8 @@ tests:
   - {series: 'mqtt_broker_task_panics_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_retained_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '300x480'}
   - {series: 'mqtt_broker_retained_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '1000x480'}
+  - {series: 'mqtt_broker_session_memory_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",kind="queues"}', values: '300x480'}
+  - {series: 'mqtt_broker_session_memory_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",kind="queues"}', values: '1000x480'}
   - {series: 'mqtt_broker_slow_consumers{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_unusable{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",listener="mqtts"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_expiry_timestamp_seconds{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",listener="peer"}', values: '31536000x480'}
@@ -102,6 +104,8 @@ tests:
   - {series: 'mqtt_broker_task_panics_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_retained_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '300x480'}
   - {series: 'mqtt_broker_retained_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '1000x480'}
+  - {series: 'mqtt_broker_session_memory_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",kind="queues"}', values: '300x480'}
+  - {series: 'mqtt_broker_session_memory_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",kind="queues"}', values: '1000x480'}
   - {series: 'mqtt_broker_slow_consumers{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_expiry_timestamp_seconds{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",listener="peer"}', values: '31536000x480'}
   - {series: 'mqtt_broker_cluster_members_alive{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '3x480'}
@@ -187,6 +191,8 @@ tests:
   - {series: 'mqtt_broker_task_panics_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_retained_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '300x480'}
   - {series: 'mqtt_broker_retained_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '1000x480'}
+  - {series: 'mqtt_broker_session_memory_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",kind="queues"}', values: '300x480'}
+  - {series: 'mqtt_broker_session_memory_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",kind="queues"}', values: '1000x480'}
   - {series: 'mqtt_broker_slow_consumers{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_expiry_timestamp_seconds{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",listener="peer"}', values: '31536000x480'}
   - {series: 'mqtt_broker_cluster_members_alive{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '3x480'}

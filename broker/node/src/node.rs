@@ -16,6 +16,7 @@ use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
 use crate::network::Network;
 use crate::publish::{RetainedMessages, Router, message};
 use crate::session::{NodeSessions, Surveyed};
+use crate::shard::Memory;
 use crate::state::{MetaReplica, ShardReplica};
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming};
@@ -141,6 +142,11 @@ impl Node {
     /// Returns the bytes that the connections of this node hold.
     pub fn buffered_bytes(&self) -> usize {
         self.sessions.buffered_bytes()
+    }
+
+    /// Returns the memory of this node for the state of its shards.
+    pub(crate) fn memory(&self) -> Memory {
+        Memory::new(self.config.mqtt.max_buffered_bytes, self.replicas.clone())
     }
 
     /// Returns the number of publishes at QoS 1 and 2 that have waited for their acknowledgement since before the previous

@@ -31,7 +31,7 @@ use crate::node::Node;
 use crate::observer::Observer;
 use crate::publish::{Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered};
-use crate::shard::{Inbound, Leader, Memory, ShardClient, StoredBodies};
+use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming, Peers};
@@ -309,7 +309,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
             replica: replica.clone(),
             meta: node.meta.clone(),
             format_level: node.format_level.clone(),
-            memory: Memory::new(node.config.mqtt.max_buffered_bytes, node.replicas.clone()),
+            memory: node.memory(),
             context: context.clone(),
             inbound: inputs.inbound,
             effects: inputs.effects,

@@ -7,6 +7,7 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use covey_mqtt::connection::{Closed, Rejected};
+use covey_node::MemoryKind;
 
 use crate::access::{AuthMethod, AuthResult, Source, SourceResult};
 
@@ -125,6 +126,13 @@ label_of!(AuthMethod, "method", {
     Cache = "cache",
     HmacSha256 = "hmac_sha256",
     PasswordHash = "password_hash",
+});
+
+label_of!(MemoryKind, "kind", {
+    TransientSubscriptions = "transient_subscriptions",
+    DurableSubscriptions = "durable_subscriptions",
+    Queues = "queues",
+    Wills = "wills",
 });
 
 label!(

@@ -191,6 +191,7 @@ mod tests {
         check::<DropReason>();
         check::<PacketType>();
         check::<QoS>();
+        check::<covey_node::MemoryKind>();
     }
 
     #[tokio::test(start_paused = true)]

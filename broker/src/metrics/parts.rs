@@ -2,6 +2,7 @@
 
 use covey_codec::QoS;
 use covey_mqtt::connection::{Closed, Rejected};
+use covey_node::MemoryKind;
 use prometheus::{Error, Gauge, Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::label::{
@@ -129,6 +130,10 @@ pub struct Sessions {
     pub offline_duration: Histogram,
     /// Subscriptions of the durable sessions.
     pub subscriptions: IntGauge,
+    /// Bytes that count against each limit of memory.
+    pub memory_bytes: Family<MemoryKind, IntGauge>,
+    /// Bytes at which refusals begin.
+    pub memory_bytes_limit: Family<MemoryKind, IntGauge>,
 }
 
 impl Sessions {
@@ -148,6 +153,14 @@ impl Sessions {
             subscriptions: make.gauge(
                 "subscriptions",
                 "Number of subscriptions of the durable sessions of the shards that this node leads.",
+            )?,
+            memory_bytes: make.gauges(
+                "session_memory_bytes",
+                "Bytes of subscriptions, queue indexes and wills; of the fullest led shard where each shard has a limit.",
+            )?,
+            memory_bytes_limit: make.gauges(
+                "session_memory_bytes_limit",
+                "Bytes of subscriptions, queue indexes and wills at which refusals begin.",
             )?,
         })
     }

@@ -396,6 +396,28 @@ groups:
         The retained messages of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} are
         near their limit
     threshold: 0.8
+  - alert: MqttSessionMemoryNearLimit
+    expr: >-
+      max by (namespace, mqtt_cluster, kind) (mqtt_broker_session_memory_bytes /
+      (mqtt_broker_session_memory_bytes_limit > 0)) > {raise}
+    for: 5m
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        The fullest broker or shard is at {{ $value | humanizePercentage }} of the
+        limit for {{ $labels.kind }}; above {raise} (as a ratio) refusals will soon begin.
+      runbook_url: >-
+        https://github.com/covey-io/covey/blob/main/docs/runbook/MqttSessionMemoryNearLimit.md
+      summary: >-
+        The memory for {{ $labels.kind }} of {{ $labels.namespace }}/{{
+        $labels.mqtt_cluster }} is nearly used up
+    threshold: 0.8
 - name: mqtt-clients
   rules:
   - alert: MqttConnectionsNearLimit

@@ -16,6 +16,7 @@ use tracing::warn;
 use super::wire::FromTransient;
 use crate::channel::tell;
 use crate::frame;
+use crate::memory_use::MemoryUse;
 
 /// Bytes of filters from which a frame is full. As many as possible, since earlier versions read a single frame only.
 const MAX_FRAME_BYTES: usize = covey_raft::MAX_MESSAGE - (128 << 10);
@@ -55,6 +56,11 @@ impl Filters {
     /// Returns an empty set, whose subscriptions may be charged `limit` bytes.
     pub(crate) fn new(limit: u64) -> Arc<Self> {
         Arc::new(Self { limit, state: Mutex::default() })
+    }
+
+    /// Returns the bytes that the subscriptions are charged, and their limit.
+    pub(crate) fn memory_use(&self) -> MemoryUse {
+        MemoryUse { used: self.state.lock().bytes, limit: self.limit }
     }
 
     /// Returns whether one more subscription fits. Its filter is assumed to be new.

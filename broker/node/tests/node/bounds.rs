@@ -1,10 +1,12 @@
 //! Bounds of a node as a whole: its memory, the windows of its receivers, and the sessions of a user.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::{QoS, ReasonCode};
 use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
+use covey_node::{MemoryKind, MemoryUse};
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
 
@@ -186,6 +188,13 @@ async fn a_node_that_starts_learns_more_transient_filters_than_one_message_holds
     }
 }
 
+/// Waits until the first node reports a use within `used`, and checks the limit that it reports.
+async fn expect_use(cluster: &TestCluster, kind: MemoryKind, used: RangeInclusive<u64>, limit: u64) {
+    let read = || MemoryUse::read(cluster.node(0), kind);
+    until(&format!("{kind:?} use {used:?} bytes; at first {:?}", read()), || used.contains(&read().used)).await;
+    assert_eq!(read().limit, limit, "{kind:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_ones_are_not() {
     let mut cluster = TestCluster::configured(1, |config| {
@@ -197,11 +206,17 @@ async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_
     cluster.all_serve().await;
     until("the format level is known", || cluster.node(0).is_format_level_current()).await;
     let wanted = |number: usize| filter(&format!("{number}/{}", "x".repeat(50_000)));
-    for (client, expiry) in [("transient", 0), ("durable", 600)] {
+    // Bytes that the subscription `wanted(15)` is charged with its filter.
+    let charge = 7 * 50_003 + 128 + 768;
+    for (client, expiry, kind, limit) in [
+        ("transient", 0, MemoryKind::TransientSubscriptions, 1 << 20),
+        ("durable", 600, MemoryKind::DurableSubscriptions, 2 << 20),
+    ] {
         let session = cluster.connect(0, client, expiry).await;
         let subscribe = async |wanted| session.session.subscribe(wanted).await;
         let codes = subscribe((0..16).map(wanted).collect()).await;
         assert_eq!([codes[0], codes[15]], [ReasonCode::GrantedQos1, ReasonCode::QuotaExceeded], "{client}");
+        expect_use(&cluster, kind, limit - charge..=limit, limit).await;
         assert_eq!(subscribe(vec![wanted(0)]).await, [ReasonCode::GrantedQos1], "{client}");
         if expiry > 0 {
             let share = filter(&format!("$share/g/{}", wanted(16).filter));
@@ -209,6 +224,7 @@ async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_
         }
         session.session.unsubscribe((0..16).map(|number| wanted(number).filter).collect()).await;
         assert_eq!(subscribe(vec![wanted(15)]).await, [ReasonCode::GrantedQos1], "{client}");
+        expect_use(&cluster, kind, charge..=charge, limit).await;
     }
 }
 
@@ -245,6 +261,7 @@ async fn queues_share_one_limit_of_memory_and_abandoned_ones_do_not_stop_a_clien
         }
         let taken = fill(&cluster, "backlog").await;
         assert!(taken.abs_diff(expected) <= expected / 20, "{taken} for {expected}");
+        expect_use(&cluster, MemoryKind::Queues, 200 << 10..=256 << 10, 224 << 10).await;
         cluster.stop(0).await;
         cluster.start(0).await;
         cluster.all_serve().await;
@@ -274,4 +291,6 @@ async fn large_wills_are_refused_when_their_memory_is_used_up_and_small_or_prese
     assert_eq!(connect(&ids[1], 9000).await, Err(ReasonCode::QuotaExceeded));
     assert_eq!(connect(&ids[2], 100).await, Ok(()));
     assert_eq!(connect(&ids[0], 9000).await, Ok(()), "it replaces a will of the same size");
+    assert_eq!(connect(&clients_of(3, "device").next().unwrap(), 5000).await, Ok(()), "another shard has room");
+    expect_use(&cluster, MemoryKind::Wills, 9100..=10_000, 8 << 10).await;
 }

@@ -12,6 +12,7 @@ use tracing::warn;
 use super::batch::Waiter;
 use super::{Leader, Term};
 use crate::membership::{FormatLevel, has_replica};
+use crate::memory_use::MemoryUse;
 use crate::state::ShardReplica;
 
 /// Bytes up to which a will is admitted although larger ones have filled their half of the limit.
@@ -45,6 +46,11 @@ impl Memory {
         self.budget / self.shards()
     }
 
+    /// Returns the bytes of the wills of one shard from which large ones are refused.
+    fn large_will_limit(&self) -> u64 {
+        self.will_limit() / 2
+    }
+
     /// Returns the limits of the index of all queues of the node.
     fn queue_limits(&self) -> QueueLimits {
         QueueLimits { backlogs: 2 * self.budget / 8 * 7, all: 2 * self.budget }
@@ -53,6 +59,27 @@ impl Memory {
     /// Returns the bytes of the index of the queues of these shards.
     fn index_bytes(&self, shards: &[ShardId]) -> u64 {
         shards.iter().filter_map(|shard| self.replicas.get(shard.index())).map(|replica| replica.index_bytes()).sum()
+    }
+
+    /// Returns the most bytes that `count` finds in one of these shards.
+    fn fullest(&self, shards: impl Iterator<Item = ShardId>, count: fn(&ShardState) -> u64) -> u64 {
+        let replicas = shards.filter_map(|shard| self.replicas.get(shard.index()));
+        replicas.map(|replica| count(&replica.state.lock())).max().unwrap_or(0)
+    }
+
+    /// Returns the use of the limit of subscriptions in the fullest of these shards.
+    pub(crate) fn subscription_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
+        MemoryUse { used: self.fullest(shards, ShardState::subscription_bytes), limit: self.subscription_limit() }
+    }
+
+    /// Returns the use of the limit for large wills in the fullest of these shards.
+    pub(crate) fn will_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
+        MemoryUse { used: self.fullest(shards, count_wills), limit: self.large_will_limit() }
+    }
+
+    /// Returns the use of the limit for backlogs by the queues of all these shards.
+    pub(crate) fn queue_use(&self, shards: &[ShardId]) -> MemoryUse {
+        MemoryUse { used: self.index_bytes(shards), limit: self.queue_limits().backlogs }
     }
 
     /// Returns new limits for a shard whose index has `own` bytes, unless the present ones are near enough.
@@ -156,7 +183,7 @@ impl Leader {
                 "the subscriptions of the shard are near their limit, above which new ones get 0x97; raise the memory limit"
             );
         }
-        let (bytes, limit) = (self.memory.index_bytes(&term.limits.held), self.memory.queue_limits().backlogs);
+        let MemoryUse { used: bytes, limit } = self.memory.queue_use(&term.limits.held);
         if has_come_near(bytes, limit, &mut term.limits.has_warned_of_queues) {
             warn!(
                 shard,
@@ -171,8 +198,8 @@ impl Leader {
     /// Returns whether there is room for a will, and counts it if so. There is always room for one that is no larger than the
     /// one that it replaces.
     pub(super) fn admit_will(&self, term: &mut Term, will: &Will, former: Option<&Will>) -> bool {
-        let (bytes, limit) = (will_bytes(will), self.memory.will_limit());
-        let limit = if bytes <= SMALL_WILL_BYTES { limit } else { limit / 2 };
+        let bytes = will_bytes(will);
+        let limit = if bytes <= SMALL_WILL_BYTES { self.memory.will_limit() } else { self.memory.large_will_limit() };
         let growth = bytes.saturating_sub(former.map_or(0, will_bytes));
         let has_room = growth == 0 || term.limits.will_bytes < limit;
         if has_room {

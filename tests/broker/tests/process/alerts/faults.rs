@@ -73,7 +73,7 @@ pub(super) async fn until_firing(
 
 /// Raises the alerts that clients can raise, side by side, and waits until they have cleared.
 pub(super) async fn by_clients(tester: &Tester<'_>, watch: &Watch) -> Result<()> {
-    let [crowded, twin, logins, denied, dropped, growing, missed, slow, retained] = super::BY_CLIENTS;
+    let [crowded, twin, logins, denied, dropped, growing, missed, slow, retained, memory] = super::BY_CLIENTS;
     let crowd = async { tokio::try_join!(crowd(tester), passers(tester)).map(drop) };
     tokio::try_join!(
         until_firing(watch, crowded, crowd),
@@ -85,11 +85,13 @@ pub(super) async fn by_clients(tester: &Tester<'_>, watch: &Watch) -> Result<()>
         until_firing(watch, missed, full_queue(tester)),
         until_firing(watch, slow, silent_reader(tester)),
         until_firing(watch, retained, retained_messages(tester)),
+        until_firing(watch, memory, long_filters(tester)),
     )?;
     for number in 0..BACKLOG {
         tester.forget(&format!("backlog-{number}")).await?;
     }
     tester.forget("full").await?;
+    tester.forget("collector").await?;
     let mut client = tester.connect(1, "cleaner").await?;
     for number in 0..RETAINED {
         client.retain(&format!("t/retained/{number}"), "").await?;
@@ -204,6 +206,15 @@ async fn retained_messages(tester: &Tester<'_>) -> Result<()> {
         writer.retain(&format!("t/retained/{number}"), &"x".repeat(1000)).await?;
     }
     Ok(())
+}
+
+/// A durable session whose subscriptions are charged nine tenths of the 4 MiB that its shard has for them.
+async fn long_filters(tester: &Tester<'_>) -> Result<()> {
+    let mut client = tester.connect(1, "collector").await?;
+    for number in 0..9 {
+        client.subscribe(&format!("t/{number}/{}", "x".repeat(60_000))).await?;
+    }
+    pending().await
 }
 
 /// Raises the alerts that need faults of brokers, one after the other, while clients publish.

@@ -23,7 +23,7 @@ use machine::Machine;
 use watch::Watch;
 
 /// Alerts that clients provoke, side by side.
-const BY_CLIENTS: [&[&str]; 9] = [
+const BY_CLIENTS: [&[&str]; 10] = [
     &["MqttConnectionsNearLimit", "MqttConnectionsRejected", "MqttConnectionChurn"],
     &["MqttSessionTakeoverStorm"],
     &["MqttAuthFailures"],
@@ -33,6 +33,7 @@ const BY_CLIENTS: [&[&str]; 9] = [
     &["MqttSessionMissedMessages"],
     &["MqttSlowConsumers"],
     &["MqttRetainedNearLimit"],
+    &["MqttSessionMemoryNearLimit"],
 ];
 /// Alerts that brokers raise because of what they find on their machine, beside those above.
 const BY_MACHINE: [&[&str]; 5] = [
@@ -137,6 +138,7 @@ kind: MqttCluster
 metadata: {name: prod}
 spec:
   replicas: 3
+  resources: {requests: {memory: 128Mi}, limits: {memory: 128Mi}}
   mqtt: {maxConnectionsPerNode: 120, maxRetainedBytes: 64Ki}
   sessions: {maxQueuedMessages: 300}
   listeners:

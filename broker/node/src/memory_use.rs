@@ -1,0 +1,43 @@
+//! Use of the limits of memory for subscriptions, queues and wills, for metrics (docs/adr/0029-queue-memory.md).
+
+use covey_types::GroupId;
+
+use crate::node::Node;
+
+/// State of sessions that has a limit of memory of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemoryKind {
+    /// Subscriptions of the transient sessions on the node.
+    TransientSubscriptions,
+    /// Subscriptions of durable sessions and shares in the fullest shard that the node leads.
+    DurableSubscriptions,
+    /// The index of the queues of all shards of which the node has a replica.
+    Queues,
+    /// Wills in the fullest shard that the node leads.
+    Wills,
+}
+
+/// Use of one limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryUse {
+    /// Bytes that are charged.
+    pub used: u64,
+    /// Bytes at which refusals begin. Short queues and small wills are still taken, so `used` can be higher.
+    pub limit: u64,
+}
+
+impl MemoryUse {
+    /// Returns the use of a limit on this node. For wills it takes the lock of each led shard for a pass over its sessions.
+    pub fn read(node: &Node, kind: MemoryKind) -> Self {
+        let led = node.groups_led().filter_map(GroupId::as_shard);
+        match kind {
+            MemoryKind::TransientSubscriptions => node.filters.memory_use(),
+            MemoryKind::DurableSubscriptions => node.memory().subscription_use(led),
+            MemoryKind::Queues => {
+                let held: Vec<_> = node.groups_held().filter_map(GroupId::as_shard).collect();
+                node.memory().queue_use(&held)
+            }
+            MemoryKind::Wills => node.memory().will_use(led),
+        }
+    }
+}
