@@ -174,6 +174,8 @@ pub trait Sessions: Send + Sync + 'static {
 pub struct Connected<S> {
     /// Session Present of CONNACK.
     pub session_present: bool,
+    /// Messages that the full queue of a resumed session did not take since its last CONNECT.
+    pub missed: u64,
     /// Filters of a resumed session, which must be checked against the rules in force.
     pub filters: Vec<MqttStr>,
     /// Requests of the connection.

@@ -382,7 +382,7 @@ alerts:
   description: About {{ $value | humanize }} QoS 1/2 messages found a full session queue in 5 minutes; {raise} are allowed.
   meaning: >-
     A durable session reached its queue limit and refused new messages. What is queued stays queued; the refused messages are
-    missing in that session. The client is not told.
+    missing in that session. An MQTT 5 client is told their number in its next CONNACK.
   steps:
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'full queues did not take messages'; when, and how many; the line names no client
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'full queue missed messages'; a session that missed some has connected again, and the line names its client id

@@ -8,6 +8,9 @@ use covey_contract::access::fills_placeholder;
 
 use super::Limits;
 
+/// Name of the User Property with the number of messages that the full queue of a session did not take.
+const MISSED_MESSAGES: &str = "missed-messages";
+
 /// Returns the successful CONNACK and the effective keep alive in seconds; 0 is off.
 pub(super) fn connack(
     connect: &Connect,
@@ -35,6 +38,14 @@ pub(super) fn connack(
     properties.subscription_identifiers_available = Some(true);
     properties.shared_subscription_available = Some(true);
     (connack, lowered.unwrap_or(connect.keep_alive))
+}
+
+/// Returns the User Property that tells a client how many messages its session has missed, if it has missed any.
+pub(super) fn missed_messages(count: u64) -> Option<(MqttStr, MqttStr)> {
+    if count == 0 {
+        return None;
+    }
+    MqttStr::try_from(MISSED_MESSAGES).ok().zip(MqttStr::try_from(count.to_string()).ok())
 }
 
 /// Returns the Response Information, if the client asks for it ([MQTT-3.1.2-28]) and its names can be levels of a topic.

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::arrival::Arrival;
 use super::auth::{Handshake, Login};
 use super::close::{Refusal, Rejected};
-use super::connack::{connack, response_information};
+use super::connack::{connack, missed_messages, response_information};
 use super::denials::WillHead;
 use super::guard::{Denial, Guard, Principal};
 use super::keep_alive::KeepAlive;
@@ -228,6 +228,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     let present = connected.session_present && !connect.clean_start;
     let (mut connack, keep_alive) = connack(connect, assigned.then_some(&client_id), present, expiry, limits);
     connack.properties.authentication_data = last_data;
+    connack.properties.user_properties.extend(missed_messages(connected.missed));
     connack.properties.response_information = response_information(connect, principal.name(), &client_id, limits);
     let (session, events, filters) = (Owned::new(connected.session), connected.events, connected.filters);
     let parts = Parts {

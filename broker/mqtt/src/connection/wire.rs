@@ -238,16 +238,22 @@ impl Output {
         self.earlier.iter().map(|(head, _)| head.len()).sum::<usize>() + self.bytes.capacity()
     }
 
-    /// Queues a CONNACK or DISCONNECT, without its optional hint if it is too large for the client with it. Returns the packet
-    /// if it was queued.
+    /// Queues a CONNACK or DISCONNECT, and leaves out its optional hints while it is too large for the client
+    /// ([MQTT-3.2.2-20]). Returns the packet if it was queued.
     pub(super) fn push_or_shorten(&mut self, mut packet: Packet) -> Option<Packet> {
-        if self.push(&packet).is_err() {
-            match &mut packet {
-                Packet::ConnAck(connack) => connack.properties.response_information = None,
-                Packet::Disconnect(disconnect) => disconnect.properties.server_reference = None,
-                _ => {}
+        while self.push(&packet).is_err() {
+            let is_shorter = match &mut packet {
+                // The client has asked for the Response Information, so that goes last.
+                Packet::ConnAck(connack) => {
+                    let properties = &mut connack.properties;
+                    properties.user_properties.pop().is_some() || properties.response_information.take().is_some()
+                }
+                Packet::Disconnect(disconnect) => disconnect.properties.server_reference.take().is_some(),
+                _ => false,
+            };
+            if !is_shorter {
+                return None;
             }
-            self.push(&packet).ok()?;
         }
         Some(packet)
     }

@@ -175,6 +175,7 @@ impl NodeSessions {
         context.open_shares(&local);
         Connected {
             session_present: claimed.present,
+            missed: claimed.missed,
             filters: claimed.filters.iter().map(|filter| message::text(filter)).collect(),
             backlog: local.backlog.clone(),
             session: NodeSession { context: context.clone(), local, queue: Arc::default() },

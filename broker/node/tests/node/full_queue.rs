@@ -35,7 +35,9 @@ async fn overflow(cluster: &TestCluster, topic: &str, bytes: usize, room: usize)
     let counted = until("three misses are counted", || cluster.counts.missed.load(Ordering::Relaxed) >= 3);
     during(cluster, &[term], counted).await?;
 
-    let mut returned = cluster.admitted(1, topic).await;
+    // A claim that is repeated after an election tells of no miss.
+    let mut returned = during(cluster, &[term], Box::pin(cluster.admitted(1, topic))).await?;
+    assert_eq!(returned.missed, 3, "{topic}");
     for number in 0..room {
         assert_eq!(take(&mut returned).await, payload(number), "{topic}");
     }

@@ -45,6 +45,8 @@ pub(super) struct State {
     pub(super) refuse: Option<ReasonCode>,
     /// Session Present of new sessions.
     pub(super) present: bool,
+    /// Messages that a resumed session has missed.
+    pub(super) missed: u64,
     /// Filters of a resumed session.
     pub(super) filters: Vec<MqttStr>,
     /// Outcome of publishes.
@@ -74,6 +76,7 @@ impl Default for Fake {
             held: Vec::new(),
             refuse: None,
             present: false,
+            missed: 0,
             filters: Vec::new(),
             published: Published::Accepted,
             known: true,
@@ -170,8 +173,8 @@ impl Sessions for Node {
         let (events, receiver) = mpsc::channel(16);
         state.events.push(events);
         let session = FakeSession(Arc::clone(&self.0));
-        let (session_present, filters) = (state.present, state.filters.clone());
-        Ok(Connected { session_present, filters, session, events: receiver, backlog: self.0.backlog.clone() })
+        let (session_present, missed, filters) = (state.present, state.missed, state.filters.clone());
+        Ok(Connected { session_present, missed, filters, session, events: receiver, backlog: self.0.backlog.clone() })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Optional hints of the server: Response Information (3.2.2.3.15) and Server Reference (4.11).
+//! Optional hints of the server: Response Information (3.2.2.3.15), the number of missed messages, and Server Reference (4.11).
 
 use covey_codec::packet::Connect;
 use covey_codec::{Packet, ReasonCode};
@@ -28,6 +28,24 @@ async fn response_information_comes_on_request_if_the_names_are_levels_3_1_2_28(
             (connack.reason, connack.properties.response_information),
             (ReasonCode::Success, expected.map(text))
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connack_tells_of_missed_messages_if_the_client_has_room_3_2_2_20() {
+    for (missed, size, is_told, has_information) in
+        [(3, 100, true, true), (0, 100, false, true), (3, 45, false, true), (3, 30, false, false)]
+    {
+        let bench = Bench::with(Limits { response_information: Some("replies".into()), ..limits() });
+        bench.fake.set(|state| state.missed = missed);
+        let mut connect = connect(V5);
+        connect.properties.request_response_information = Some(true);
+        connect.properties.maximum_packet_size = Some(size);
+        let (_, connack) = bench.try_connect(connect).await;
+        let expected = if is_told { vec![(text("missed-messages"), text("3"))] } else { Vec::new() };
+        assert_eq!(connack.reason, ReasonCode::Success);
+        assert_eq!(connack.properties.user_properties, expected, "{missed} missed, {size} bytes");
+        assert_eq!(connack.properties.response_information.is_some(), has_information, "{size} bytes");
     }
 }
 
