@@ -1,20 +1,24 @@
-//! All clients connect at once to a broker that has restarted, and their passwords have slow hashes.
+//! All clients connect at once: to a broker that has restarted, with passwords that have slow hashes, or to the survivors of
+//! a broker that was killed.
 //!
-//! `COVEY_TEST_STORM=10000` runs it at full size, with a hash for every client (docs/testing.md).
+//! `COVEY_TEST_STORM` sets the number of clients for a run at full size (docs/testing.md).
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use covey_codec::ReasonCode;
 use covey_tests::client::{Client, Options};
 use covey_tests::crowd::allow_many_sockets;
-use covey_tests::local::{Local, free_port};
+use covey_tests::local::{Local, free_port, free_ports};
 use covey_tests::{Result, wait};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rustix::process::{Resource, getrlimit};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::by_hand::kill_and_keep_down;
 use super::folder;
 use super::memory::memory;
 
@@ -28,6 +32,17 @@ const PATIENCE: Duration = Duration::from_mins(2);
 const TIME_OF_HASH: Duration = Duration::from_millis(200);
 /// Bytes by which a broker may grow: in any case, for each core that hashes, and for each client with its session.
 const GROWTH: (u64, u64, u64) = (32 << 20, 24 << 20, 40 << 10);
+/// Default memory limit of a broker, in bytes.
+const MEMORY_LIMIT: u64 = 1 << 30;
+/// Brokers that outlive broker 0.
+const SURVIVORS: [usize; 2] = [1, 2];
+/// Topics that the subscribers share, because each new filter costs a commit in meta. The number is odd, so that each
+/// survivor gets subscribers of every topic.
+const TOPICS: u32 = 45;
+/// Time that a subscriber may add to the setup or to the storm, beyond [`PATIENCE`].
+const TIME_OF_SUBSCRIBER: Duration = Duration::from_millis(10);
+/// Time whose worth of connections a rate admits at once.
+const BURST: Duration = Duration::from_secs(10);
 
 /// Returns one broker, and users whose passwords are hashed with argon2id.
 fn manifest() -> Result<String> {
@@ -52,14 +67,15 @@ fn device(number: u32, site: u32) -> Options {
     Options { from: Some(from), ..Options::new(&format!("d{number}"), &format!("u{user}"), &format!("p{user}")) }
 }
 
-/// Connects as client libraries do, with pauses that double and vary. Returns the client and the number of its attempts.
-async fn enter(address: String, options: Options) -> Result<(Client, u32)> {
+/// Connects as client libraries do, with pauses that double and vary. Returns the client, Session Present, and the number
+/// of its attempts.
+async fn enter(address: String, options: Options) -> Result<(Client, bool, u32)> {
     let (mut pause, mut attempts) = (PAUSES.0, 1);
     loop {
-        match Client::open(&address, &options).await.map(|(client, answer)| (client, answer.reason)) {
-            Ok((client, ReasonCode::Success)) => return Ok((client, attempts)),
-            Ok((_, ReasonCode::ServerBusy | ReasonCode::ServerUnavailable)) | Err(_) => {}
-            Ok((_, reason)) => bail!("a client with the right password got {reason:?}"),
+        match Client::open(&address, &options).await.map(|(client, answer)| (answer.reason, client, answer)) {
+            Ok((ReasonCode::Success, client, answer)) => return Ok((client, answer.session_present, attempts)),
+            Ok((ReasonCode::ServerBusy | ReasonCode::ServerUnavailable, ..)) | Err(_) => {}
+            Ok((reason, ..)) => bail!("a client with the right credentials got {reason:?}"),
         }
         sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
         (pause, attempts) = ((2 * pause).min(PAUSES.1), attempts + 1);
@@ -90,10 +106,10 @@ async fn a_reconnect_storm_on_cold_caches_gets_in_and_takes_bounded_memory() -> 
     let (before, begin, sites) = (memory(pid, "VmRSS:")?, Instant::now(), count / alike);
     let storm: JoinSet<_> = (0..count).map(|number| enter(address.clone(), device(number, number % sites))).collect();
     let entered = timeout(PATIENCE + TIME_OF_HASH * sites, storm.join_all()).await.context("not all clients got in")?;
-    let clients: Vec<(Client, u32)> = entered.into_iter().collect::<Result<_>>()?;
+    let clients: Vec<(Client, bool, u32)> = entered.into_iter().collect::<Result<_>>()?;
     let (took, peak, metrics) = (begin.elapsed(), memory(pid, "VmHWM:")?, local.metrics(0).await?);
     let hashes = value(&metrics, "mqtt_broker_auth_duration_seconds_count{method=\"password_hash\"}")?;
-    let attempts: u32 = clients.iter().map(|(_, attempts)| attempts).sum();
+    let attempts: u32 = clients.iter().map(|(.., attempts)| attempts).sum();
     println!(
         "{count} clients got in after {took:.1?}, with {attempts} attempts and {hashes} hashes; {} MiB before, {} MiB at the peak",
         before >> 20,
@@ -111,4 +127,144 @@ async fn a_reconnect_storm_on_cold_caches_gets_in_and_takes_bounded_memory() -> 
     assert_eq!(local.pid(0)?, pid, "the broker was restarted");
     drop(clients);
     local.stop().await
+}
+
+/// Returns three brokers with room for `count` anonymous clients. Only the second listener has a rate, so that the setup on
+/// the first one does not wait for it.
+fn manifest_of_three(count: u32, rate: u32) -> String {
+    format!(
+        "apiVersion: covey.io/v1alpha1\nkind: MqttCluster\nmetadata: {{name: prod}}\nspec:\n  replicas: 3\n  \
+         acl: {{anonymous: true, anonymousRules: [{{allow: [Publish, Subscribe], topics: ['#']}}]}}\n  \
+         mqtt: {{maxConnectionsPerNode: {}}}\n  listeners:\n  - {{name: setup, port: 1883}}\n  \
+         - {{name: storm, port: 1884, rates: {{connectionsPerListener: {rate}}}}}\n",
+        // A client that tries again may be counted twice for a moment.
+        count + 1000
+    )
+}
+
+/// Fails unless one broker can have `count` clients: it keeps an eighth of its file descriptors from them, and has files too.
+fn demand_sockets(count: u32) -> Result<()> {
+    allow_many_sockets()?;
+    let (needed, limit) = ((u64::from(count) + 400) * 8 / 7, getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX));
+    ensure!(limit >= needed, "{count} clients need `ulimit -Hn` of at least {needed}, and it is {limit}");
+    Ok(())
+}
+
+/// Returns an anonymous client with a durable session. They have many addresses, because one has too few ports for all.
+fn subscriber(number: u32) -> Options {
+    Options { username: None, password: None, ..device(number, number % TOPICS) }
+}
+
+/// Returns the topic of a subscriber.
+fn topic(number: u32) -> String {
+    format!("jobs/{}", number % TOPICS)
+}
+
+/// Connects a subscriber and subscribes. Begins again if no SUBACK comes, as after a lapsed lease.
+async fn subscribe(address: String, number: u32) -> Result<Client> {
+    loop {
+        let (mut client, ..) = enter(address.clone(), subscriber(number)).await?;
+        if let Ok(reason) = client.subscribe(&topic(number)).await {
+            ensure!(reason == ReasonCode::GrantedQos1, "a subscription got {reason:?}");
+            return Ok(client);
+        }
+    }
+}
+
+/// Publishes a message to each topic, and repeats it until it is acknowledged.
+async fn publish_to_all(address: &str) -> Result<()> {
+    let options = Options::nobody("publisher");
+    for topic in (0..TOPICS).map(topic) {
+        let publish = async || Client::admitted(address, &options).await.ok()?.0.publish(&topic, "queued").await.ok();
+        let reason = wait::until("a survivor acknowledges a message", PATIENCE, publish).await?;
+        ensure!(reason == ReasonCode::Success, "a message to {topic} got {reason:?}");
+    }
+    Ok(())
+}
+
+/// A subscriber that has its session and its message again.
+struct Resumed {
+    _client: Client,
+    survivor: usize,
+    /// Time of its last CONNACK.
+    admitted: Instant,
+    attempts: u32,
+}
+
+/// Connects a subscriber to a survivor and takes its message. Begins again if the connection ends, as after a lapsed lease.
+async fn resume(survivor: usize, address: String, number: u32) -> Result<Resumed> {
+    let mut attempts = 0;
+    loop {
+        let (mut client, is_present, more) = enter(address.clone(), subscriber(number)).await?;
+        let admitted = Instant::now();
+        attempts += more;
+        ensure!(is_present, "client {number} has lost its session");
+        if let Ok(message) = client.message(PATIENCE).await {
+            ensure!(message == Some((topic(number), "queued".to_owned())), "client {number} got {message:?}");
+            return Ok(Resumed { _client: client, survivor, admitted, attempts });
+        }
+    }
+}
+
+/// Fails if more clients were admitted by some time than the rate permits. A slow machine only makes the times later.
+fn check_rate(mut times: Vec<Duration>, rate: u32) -> Result<()> {
+    times.sort_unstable();
+    for (count, time) in (1_u32..).zip(times) {
+        let needed = Duration::from_secs(1) / rate * count;
+        ensure!(needed <= BURST + time, "a broker admitted {count} clients in {time:.1?}, at a rate of {rate}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
+async fn the_clients_of_a_killed_broker_resume_on_the_others_at_a_bounded_rate_and_memory() -> Result<()> {
+    let count: u32 = std::env::var("COVEY_TEST_STORM").map_or(Ok(ORDINARY.0), |count| count.parse())?;
+    // The clients of a survivor need the burst and at least 4 s more. A higher rate than 500 might never be reached.
+    let (rate, limit) = ((count / 28).clamp(1, 500), PATIENCE + TIME_OF_SUBSCRIBER * count);
+    let folder = folder().await?;
+    demand_sockets(count)?;
+    let file = folder.path().join("cluster.yaml");
+    std::fs::write(&file, manifest_of_three(count, rate))?;
+    let local = Local::start(&file, &folder.path().join("data"), free_ports(2)?).await?;
+    let setup = stream::iter(0..count).map(|number| subscribe(local.address(0), number)).buffer_unordered(100);
+    let clients = timeout(limit, setup.try_collect::<Vec<_>>()).await.context("not all clients subscribed")??;
+    let mut survivors = Vec::new();
+    for survivor in SURVIVORS {
+        let pid = local.pid(survivor)?;
+        survivors.push((survivor, pid, memory(pid, "VmRSS:")?));
+    }
+
+    let killed = Instant::now();
+    let _no_restart = kill_and_keep_down(&local, &[0]).await?;
+    drop(clients);
+    publish_to_all(&local.address(SURVIVORS[0])).await?;
+    let (begin, turns) = (Instant::now(), (0..count).zip(SURVIVORS.into_iter().cycle()));
+    let storm: JoinSet<_> =
+        turns.map(|(number, survivor)| resume(survivor, local.listener(survivor, 1), number)).collect();
+    let resumed = timeout(limit, storm.join_all()).await.context("not all clients were resumed")?;
+    let resumed: Vec<Resumed> = resumed.into_iter().collect::<Result<_>>()?;
+    let attempts: u32 = resumed.iter().map(|client| client.attempts).sum();
+    println!(
+        "{count} clients were resumed in {:.1?}, {:.1?} after the kill, with {attempts} attempts at a rate of {rate}",
+        begin.elapsed(),
+        killed.elapsed()
+    );
+
+    for (survivor, pid, before) in survivors {
+        // Nothing restarts a broker, so the one that answers has lived through the storm.
+        let metrics = local.metrics(survivor).await.context("a survivor has died")?;
+        let refused = value(&metrics, "mqtt_broker_connections_rejected_total{reason=\"connection_rate\"}")?;
+        let own = resumed.iter().filter(|client| client.survivor == survivor);
+        let times: Vec<Duration> = own.map(|client| client.admitted - begin).collect();
+        let (share, peak) = (u64::try_from(times.len())?, memory(pid, "VmHWM:")?);
+        println!(
+            "broker {survivor}: {share} clients, {refused} attempts above the rate; {} MiB before, {} MiB at the peak",
+            before >> 20,
+            peak >> 20
+        );
+        assert!(peak <= MEMORY_LIMIT.min(before + GROWTH.0 + GROWTH.2 * share), "the broker took too much memory");
+        check_rate(times, rate)?;
+    }
+    local.crash().await
 }
