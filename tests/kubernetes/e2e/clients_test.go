@@ -142,6 +142,12 @@ func (s *scenario) user(name, spec string) login {
 	s.Helper()
 	s.apply(fmt.Sprintf("apiVersion: covey.io/v1alpha1\nkind: MqttUser\nmetadata: {name: %s}\nspec:\n  clusterRef: {name: %s}\n%s",
 		name, s.cluster, spec))
+	return s.credentials(name)
+}
+
+// credentials returns the generated credentials of an MqttUser once every node enforces them.
+func (s *scenario) credentials(name string) login {
+	s.Helper()
 	s.eventually(30*time.Second, "user "+name+" ready", func() error {
 		o, err := s.get("mqttuser", name)
 		if err != nil {

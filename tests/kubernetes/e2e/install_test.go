@@ -48,6 +48,24 @@ func (s *scenario) operatorPods() []object {
 	return items
 }
 
+// operatorMetric returns the sum of a metric over the pods of the operator. It is an error if one does not have the metric.
+func (s *scenario) operatorMetric(name string) (float64, error) {
+	s.Helper()
+	total := 0.0
+	for _, pod := range s.operatorPods() {
+		page, err := http(systemNamespace, pod.Metadata.Name, 9465, "/metrics")
+		if err != nil {
+			return 0, err
+		}
+		count, found := metric(page, name)
+		if !found {
+			return 0, errors.New("the operator has no metric " + name)
+		}
+		total += count
+	}
+	return total, nil
+}
+
 // absence has the number of scenarios for which there must be no operator.
 var absence = struct {
 	scenarios int

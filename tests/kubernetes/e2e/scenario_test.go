@@ -242,7 +242,12 @@ func (s *scenario) create() {
 func (s *scenario) createOn(machines ...string) {
 	s.Helper()
 	s.script(append([]string{"volumes", s.namespace}, machines...)...)
-	s.createWith(3, fmt.Sprintf("  storage: {storageClassName: %s}\n", s.namespace))
+	s.createWith(3, s.ownVolumes())
+}
+
+// ownVolumes returns the field of the spec that selects the volumes of createOn.
+func (s *scenario) ownVolumes() string {
+	return fmt.Sprintf("  storage: {storageClassName: %s}\n", s.namespace)
 }
 
 // createWith creates the MqttCluster with this number of nodes and more fields of its spec. What a scenario does to the cluster

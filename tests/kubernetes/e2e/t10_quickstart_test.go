@@ -59,17 +59,9 @@ func tenReconciles(s *scenario) {
 		s.Fatal(err)
 	}
 	reconciles := func() float64 {
-		total := 0.0
-		for _, pod := range s.operatorPods() {
-			page, err := http(systemNamespace, pod.Metadata.Name, 9465, "/metrics")
-			if err != nil {
-				s.Fatal(err)
-			}
-			count, found := metric(page, "mqtt_operator_reconcile_total")
-			if !found {
-				s.Fatal("the operator has no metric mqtt_operator_reconcile_total")
-			}
-			total += count
+		total, err := s.operatorMetric("mqtt_operator_reconcile_total")
+		if err != nil {
+			s.Fatal(err)
 		}
 		return total
 	}

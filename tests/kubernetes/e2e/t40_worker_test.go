@@ -18,7 +18,8 @@ const (
 	outage = 30 * time.Second
 )
 
-// TestWorker publishes jobs while brokers, the worker or the operator are stopped. No acknowledged job may be lost.
+// TestWorker publishes jobs while brokers, the worker or the operator are stopped, and queues jobs before the MqttCluster is
+// deleted and applied again. No acknowledged job may be lost.
 func TestWorker(t *testing.T) {
 	s := newScenario(t, "worker")
 	s.create()
@@ -52,6 +53,9 @@ func TestWorker(t *testing.T) {
 		story.end()
 	}
 	s.Run("it is stopped and killed", func(s *scenario) { stopped(s, "attended") })
+	// Here, because the scenarios without an operator wait for TestUpgrade, which ends later than the steps above.
+	s.Run("kept claims are adopted", keptClaims)
+	s.Run("kept claims of two clusters are reported", foreignClaim)
 	s.unattended()
 	s.Run("it is stopped and killed while there is no operator", func(s *scenario) {
 		defer s.removeOperator()()

@@ -9,7 +9,7 @@ import (
 )
 
 // TestDeletion is the last scenario. After deleting the resources and the chart only the CRDs and the retained claims are
-// left.
+// left. Before that it disturbs the control plane, because no scenario runs beside it or after it.
 func TestDeletion(t *testing.T) {
 	s := newScenario(t, "deletion")
 	if before == nil {
@@ -20,14 +20,8 @@ func TestDeletion(t *testing.T) {
 	s.kubectl("create", "-n", s.namespace, "secret", "generic", s.cluster+"-access-1", "--from-literal=password=x")
 	s.apply(s.quickstartManifest())
 	s.ensureReady()
-	s.kubectl("delete", "-n", s.namespace, "mqttcluster", s.cluster, "--timeout=60s")
-	s.eventually(2*time.Minute, "the brokers gone", func() error {
-		rest, err := tryList("-n", s.namespace, "pods,statefulsets,services,configmaps", "-l", "covey.io/cluster="+s.cluster)
-		if err == nil && len(rest) > 0 {
-			err = fmt.Errorf("%d objects, the first is %s %s", len(rest), rest[0].Kind, rest[0].Metadata.Name)
-		}
-		return err
-	})
+	s.Run("clients stay while the control plane fails", controlPlaneFails)
+	s.deleteCluster()
 	s.kubectl("delete", "-n", s.namespace, "mqttusers", "--all", "--timeout=60s")
 	if _, err := try(tool("helm", "uninstall", release, "-n", systemNamespace, "--wait")); err != nil {
 		s.Fatal(err)
@@ -60,4 +54,17 @@ func TestDeletion(t *testing.T) {
 	if claims != 3 {
 		s.Errorf("%d claims instead of 3: deletionPolicy is Retain", claims)
 	}
+}
+
+// deleteCluster deletes the MqttCluster and waits until its brokers are gone. The claims stay.
+func (s *scenario) deleteCluster() {
+	s.Helper()
+	s.kubectl("delete", "-n", s.namespace, "mqttcluster", s.cluster, "--timeout=60s")
+	s.eventually(2*time.Minute, "the brokers gone", func() error {
+		rest, err := tryList("-n", s.namespace, "pods,statefulsets,services,configmaps", "-l", "covey.io/cluster="+s.cluster)
+		if err == nil && len(rest) > 0 {
+			err = fmt.Errorf("%d objects, the first is %s %s", len(rest), rest[0].Kind, rest[0].Metadata.Name)
+		}
+		return err
+	})
 }

@@ -22,7 +22,7 @@ import (
 //	TestWorker         beside TestProxy and TestUpgrade, one after the other
 //	the parts of TestWorker and TestAccess without an operator
 //	TestFiveNodes, and then TestTeams
-//	TestDeletion       removes the chart
+//	TestDeletion       suspends the API server, and removes the chart
 //
 // More at a time take longer on two processors: with three, TestIncident took 7.5 minutes instead of 4, and nothing was idle.
 
@@ -191,7 +191,7 @@ func (q *queue) leave(name, then string) error {
 // minutes.
 func TestTurns(t *testing.T) {
 	minutes := map[string]int{"TestAlerts": 7, "TestIncident": 4, "TestAccess": 1, "TestBadManifests": 1, "TestVolumes": 4,
-		"TestRolloutFaults": 6, "TestProxy": 3, "TestUpgrade": 2, "TestTeams": 1, "TestWorker": 3, "TestFiveNodes": 8,
+		"TestRolloutFaults": 6, "TestProxy": 3, "TestUpgrade": 2, "TestTeams": 1, "TestWorker": 4, "TestFiveNodes": 8,
 		"TestWorker" + withoutOperator: 2, "TestAccess" + withoutOperator: 1, "TestDeletion": 1}
 	later := map[string]string{"TestWorker": "TestWorker" + withoutOperator, "TestAccess": "TestAccess" + withoutOperator}
 	q := newQueue(2)
