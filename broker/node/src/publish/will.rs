@@ -63,7 +63,7 @@ impl std::fmt::Debug for WillPublisher {
 
 impl WillPublisher {
     /// Publishes a will under this node's epoch, and again under later epochs until it succeeds. Receivers deduplicate
-    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when all receivers have the will, or
+    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when all receivers have the will, at the latest
     /// [`RECEIPT_PATIENCE`] after it was stored and sent to them.
     pub(crate) async fn publish(&self, key: Box<str>, mut will: Will, routed: oneshot::Sender<()>) {
         let author = will.body.split_off(message::packet_len(&will.body));
@@ -76,9 +76,12 @@ impl WillPublisher {
         let sent = Notify::new();
         let impatient = async {
             sent.notified().await;
-            tokio::time::sleep(RECEIPT_PATIENCE).await;
+            // After the death of a node, all its devices would wait for a subscriber that was on it too.
+            if self.router.reaches_subscribers(&will.topic) {
+                tokio::time::sleep(RECEIPT_PATIENCE).await;
+            }
             drop(routed);
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             () = self.deliver(&key, &will, &sent) => {}

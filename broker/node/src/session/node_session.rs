@@ -23,8 +23,9 @@ use crate::clock::whole_seconds;
 use crate::publish::{PendingAck, message};
 use crate::shard::{Acknowledgement, ShardClient};
 
-/// Longest time that a will waits for the earlier publishes of its connection, whose group may have no majority.
-const WILL_PATIENCE: Duration = Duration::from_secs(10);
+/// Longest time that a will waits for the earlier publishes of its connection, whose group may have no majority. It is less
+/// than a client is kept waiting for the close after its DISCONNECT.
+const WILL_PATIENCE: Duration = Duration::from_secs(4);
 
 /// A session and the connection that holds it.
 #[derive(Debug, Clone)]
@@ -313,8 +314,9 @@ impl Session for NodeSession {
         }
         let expiry = ended.expiry.map(whole_seconds);
         let end = End { client: local.client.clone(), owner: local.owner, expiry, drop_will: ended.drop_will };
-        let has_will = local.has_will && !ended.drop_will;
-        if let Some(routed) = self.queue.lock().routed().filter(|_| has_will) {
+        // A new expiry does not wait: it would be lost if the client's next claim came first.
+        let may_wait = local.has_will && !ended.drop_will && expiry.is_none();
+        if let Some(routed) = self.queue.lock().routed().filter(|_| may_wait) {
             return Some(self.end_after(routed, end));
         }
         // Resent until it is answered, also if nobody waits for that.

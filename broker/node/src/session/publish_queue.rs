@@ -129,6 +129,12 @@ impl PublishQueue {
         next
     }
 
+    /// Returns the publish that was taken last to its place.
+    pub(super) fn put_back(&mut self, publish: QueuedPublish) {
+        self.qos_0_bytes += qos_0_bytes(&publish.message);
+        self.waiting.push_front(publish);
+    }
+
     /// Returns the number of waiting publishes of QoS 0.
     pub(super) fn count_qos_0(&self) -> usize {
         self.waiting.iter().filter(|publish| publish.message.qos == QoS::AtMostOnce).count()

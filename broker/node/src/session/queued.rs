@@ -75,7 +75,12 @@ impl NodeSession {
                     self.route_all(&mut commits).await?;
                     self.until_room(self.context.retained.window()).await?;
                 }
-                self.until_leased().await?;
+                if self.until_leased().await.is_none() {
+                    self.queue.lock().put_back(publish);
+                    // Those before it may be stored already, and then subscribers have to get them too.
+                    self.route_all(&mut commits).await;
+                    return None;
+                }
                 commits.push_back(self.commit(publish));
                 if is_alone {
                     self.route_all(&mut commits).await?;
@@ -99,7 +104,7 @@ impl NodeSession {
     async fn route_committed(&self, committed: Committed) -> Option<()> {
         let routed = match committed.publish {
             Ok(publication) => loop {
-                self.until_leased().await?;
+                self.context.lease.until_valid(self.local.epoch).await.ok()?;
                 match self.context.router.route(&publication, self.local.epoch) {
                     Ok(pending) => break Routed::Pending(pending),
                     Err(Unrouted::NoLease) => {}

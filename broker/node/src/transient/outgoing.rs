@@ -184,6 +184,11 @@ impl Outgoing {
         }
     }
 
+    /// Returns whether a stream to the other node is open.
+    pub(crate) fn is_linked(&self) -> bool {
+        self.state.lock().link.is_some()
+    }
+
     /// Returns whether the other node has sent a frame within the time.
     pub(crate) fn is_heard(&self, within: Duration) -> bool {
         let state = self.state.lock();

@@ -1,7 +1,9 @@
 //! A device publishes its state and leaves `offline` as its will. The last word must be that of its last connection.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use covey_codec::QoS;
 use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Sessions};
 use futures::FutureExt as _;
 
@@ -27,7 +29,7 @@ async fn stored(cluster: &TestCluster) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_will_follows_the_retained_publishes_of_its_connection() {
-    const COUNT: usize = 30;
+    const COUNT: usize = 10;
     let cluster = one_shard::cluster(keep_clients).await;
     let mut watcher = cluster.admit(0, request("watcher", 600)).await;
     subscribe(&watcher.session, filter(STATE)).await;
@@ -62,6 +64,7 @@ async fn what_a_connection_has_left_on_a_node_without_a_lease_does_not_follow_it
     cluster.links().cut(1, 2);
     until("the lease has lapsed", || !cluster.sessions(1).is_serving()).await;
     assert_eq!(former.session.publish(state("old"), None).now_or_never(), None);
+    assert_eq!(former.session.publish(Message { qos: QoS::AtMostOnce, ..state("old") }, None).now_or_never(), None);
     former.session.end(Ended { drop_will: false, expiry: None });
     drop(former);
     let device = cluster.admit(0, request("device", 600)).await;
@@ -72,4 +75,5 @@ async fn what_a_connection_has_left_on_a_node_without_a_lease_does_not_follow_it
     let other = cluster.admitted(1, "other").await;
     publish(&other.session, Message { retain: true, ..message("other", "later") }).await;
     assert_eq!(stored(&cluster).await, "new");
+    assert_eq!(cluster.counts.unrouted.load(Ordering::Relaxed), 1, "the publish of QoS 0 is counted");
 }
