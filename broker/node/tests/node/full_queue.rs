@@ -11,12 +11,13 @@ use crate::one_shard::{
 };
 use crate::test_cluster::{TestCluster, filter, message, until, within};
 
-/// Fills the queue of an offline session with payloads of `bytes` bytes, of which it must take `room`, and drains it.
-async fn overflow(cluster: &TestCluster, topic: &str, bytes: usize, room: usize) -> Option<()> {
+/// Fills the queue of an offline session that has the filter `wanted` with payloads of `bytes` bytes, of which it must take
+/// `room`, and drains it.
+async fn overflow(cluster: &TestCluster, topic: &str, wanted: &str, bytes: usize, room: usize) -> Option<()> {
     let payload = |number: usize| format!("{number:0bytes$}");
     let job = |number: usize| message(topic, &payload(number));
     let offline = cluster.admitted(0, topic).await;
-    subscribe(&offline.session, filter(topic)).await;
+    subscribe(&offline.session, filter(wanted)).await;
     disconnect(&offline.session).await;
     let publisher = cluster.admitted(1, "publisher").await;
     for number in 0..room {
@@ -61,8 +62,8 @@ fn small_queues(config: &mut Config) {
 }
 
 async fn overflow_both_limits(cluster: &mut TestCluster) -> Option<()> {
-    Box::pin(overflow(cluster, "count", 2, 10)).await?;
-    Box::pin(overflow(cluster, "bytes", 3000, 3)).await
+    Box::pin(overflow(cluster, "bytes", "bytes", 3000, 3)).await?;
+    Box::pin(overflow(cluster, "count", "#", 2, 10)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
