@@ -52,6 +52,9 @@ impl Peer for PeerService {
             let reply = self.membership.on_hello(&hello, caller.address().ip());
             if reply.refused.is_empty() {
                 caller.accept(hello);
+            } else {
+                // Hellos are repeated, and a later process of the caller's disk may have started since the last one.
+                caller.revoke();
             }
             reply
         }))

@@ -55,7 +55,7 @@ const HELLO_PATH: &str = "/covey.v1.Peer/Hello";
 pub struct Caller {
     /// Address of the client.
     address: SocketAddr,
-    /// The accepted `Hello`; `None` before. Shared by all requests of the connection.
+    /// The accepted `Hello`; `None` before, and after a refused one. Shared by all requests of the connection.
     hello: Arc<Mutex<Option<HelloRequest>>>,
 }
 
@@ -82,7 +82,13 @@ impl Caller {
         *self.hello.lock() = Some(hello);
     }
 
-    /// Returns the accepted `Hello`; `None` if none was accepted.
+    /// Refuses new calls on the connection until another `Hello` is accepted. Calls and streams in progress go on. The service
+    /// calls it when it refuses a `Hello`.
+    pub fn revoke(&self) {
+        *self.hello.lock() = None;
+    }
+
+    /// Returns the accepted `Hello`; `None` if none was accepted, or if it was revoked.
     pub fn hello(&self) -> Option<HelloRequest> {
         self.hello.lock().clone()
     }

@@ -6,6 +6,7 @@ mod bounds;
 mod client;
 mod failover;
 mod full_queue;
+mod hello;
 mod links;
 mod lost_disk;
 mod one_shard;

@@ -221,7 +221,7 @@ impl TestCluster {
         if alone {
             recover(&self.config, &identity, &log).await.unwrap();
         }
-        let tls = Tls::load(self.tls.path(), UID).unwrap();
+        let tls = self.tls();
         let greeting = identity.clone();
         let (mut peers, timeout) = (self.config.peers.clone(), self.config.raft.election_max);
         if let Some(links) = &self.links {
@@ -286,6 +286,11 @@ impl TestCluster {
 
     pub(crate) fn node(&self, ordinal: usize) -> &Node {
         &self.nodes[ordinal].as_ref().unwrap().node
+    }
+
+    /// Returns the certificates with which the nodes call each other.
+    pub(crate) fn tls(&self) -> Tls {
+        Tls::load(self.tls.path(), UID).unwrap()
     }
 
     /// Replaces the disk of a stopped node by an empty one.
