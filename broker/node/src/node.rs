@@ -294,6 +294,13 @@ impl Node {
         })
     }
 
+    /// Waits for the commit of the ends of connections whose wills wait for earlier publishes. [`stop`](Self::stop) cancels
+    /// them, and those wills then come only with the end of this node's epoch. The caller sets a timeout, since a shard may
+    /// have no majority.
+    pub fn finish_deferred_ends(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.sessions.finish_deferred_ends())
+    }
+
     /// Waits until all tasks have ended, and stops the groups. The token of [`StartOptions`](crate::StartOptions) must
     /// be cancelled before: the tasks end with it.
     pub fn stop(&self) -> BoxFuture<'_, ()> {

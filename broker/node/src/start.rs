@@ -20,6 +20,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::error;
 
 use crate::holder_context::NodeHolderContext;
@@ -213,6 +214,7 @@ impl Parts {
             observer,
             budget,
             unanswered: Unanswered::default(),
+            deferred_ends: TaskTracker::new(),
             is_nearly_full: AtomicBool::new(false),
             connections: AtomicU64::new(1),
             tasks: tasks.clone(),

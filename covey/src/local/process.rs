@@ -26,8 +26,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Run time after which the next restart uses the shortest pause again.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
-/// Time to stop in addition to the drain deadline, for the transfer of leaderships and for closing the log.
-const STOP_MARGIN: Duration = Duration::from_secs(10);
+/// Time to stop in addition to the drain deadline, for the ends of connections, the transfer of leaderships and closing the log.
+const STOP_MARGIN: Duration = Duration::from_secs(16);
 /// Size in bytes above which a log file is rotated when its broker starts.
 const LOG_MAX: u64 = 16 << 20;
 

@@ -86,6 +86,12 @@ impl NodeSessions {
         &self.0.unanswered
     }
 
+    /// Waits until no end of a connection is deferred or, having been deferred, waits for its commit.
+    pub(crate) async fn finish_deferred_ends(&self) {
+        self.0.deferred_ends.close();
+        self.0.deferred_ends.wait().await;
+    }
+
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.0.budget.used()
     }

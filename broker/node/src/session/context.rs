@@ -8,6 +8,7 @@ use covey_core::shard::Limits;
 use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Message;
 use covey_types::{NodeEpoch, NodeId};
+use tokio_util::task::TaskTracker;
 
 use super::registry::Registry;
 use super::unanswered::Unanswered;
@@ -42,6 +43,8 @@ pub(crate) struct SessionContext {
     pub(crate) budget: Budget,
     /// Publishes that wait for their acknowledgement.
     pub(crate) unanswered: Unanswered,
+    /// Ends of connections that have waited for their publishes and are not committed yet.
+    pub(crate) deferred_ends: TaskTracker,
     /// Set while less than the reserve of the volume is free. Messages that have to be stored are refused then.
     pub(crate) is_nearly_full: AtomicBool,
     /// Number of the next connection.

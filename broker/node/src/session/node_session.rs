@@ -98,11 +98,12 @@ impl NodeSession {
     /// device could be replaced by what the device has sent before. The future resolves when the end is committed.
     fn end_after(&self, routed: CancellationToken, end: End) -> BoxFuture<'static, ()> {
         let (session, (committed, is_committed)) = (self.clone(), oneshot::channel());
-        self.spawn("end behind publishes", async move {
+        let ending = async move {
             timeout(WILL_PATIENCE, routed.cancelled()).await.ok();
             drop(session.shard().call(Operation::End(end)).await);
             reply(committed, ());
-        });
+        };
+        self.spawn("end behind publishes", self.context.deferred_ends.track_future(ending));
         is_committed.map(drop).boxed()
     }
 

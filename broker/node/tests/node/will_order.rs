@@ -8,7 +8,7 @@ use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Se
 use futures::FutureExt as _;
 
 use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take};
-use crate::test_cluster::{TestCluster, filter, message, request, until};
+use crate::test_cluster::{TestCluster, filter, message, request, until, within};
 
 const STATE: &str = "device/state";
 
@@ -18,6 +18,18 @@ fn state(payload: &str) -> Message {
 
 fn device() -> ConnectRequest {
     ConnectRequest { will: Some(state("offline")), ..request("device", 600) }
+}
+
+/// Returns one node that serves.
+async fn single_node() -> TestCluster {
+    let mut cluster = TestCluster::configured(1, |config| {
+        config.cluster.shards = 1;
+        keep_clients(config);
+    })
+    .await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    cluster
 }
 
 /// Returns the retained state.
@@ -76,4 +88,15 @@ async fn what_a_connection_has_left_on_a_node_without_a_lease_does_not_follow_it
     publish(&other.session, Message { retain: true, ..message("other", "later") }).await;
     assert_eq!(stored(&cluster).await, "new");
     assert_eq!(cluster.counts.unrouted.load(Ordering::Relaxed), 1, "the publish of QoS 0 is counted");
+}
+
+/// On one thread, the publish is still queued when the connection ends.
+#[tokio::test]
+async fn a_node_that_stops_can_wait_for_an_end_that_follows_its_publishes() {
+    let cluster = single_node().await;
+    let device = cluster.admit(0, device()).await;
+    drop(device.session.publish(state("online"), None));
+    let committed = device.session.end(Ended { drop_will: false, expiry: None }).unwrap();
+    within("the deferred ends are committed", cluster.node(0).finish_deferred_ends()).await;
+    assert_eq!(committed.now_or_never(), Some(()));
 }
