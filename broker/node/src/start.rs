@@ -31,7 +31,7 @@ use crate::network::Network;
 use crate::node::Node;
 use crate::observer::Observer;
 use crate::publish::{Job, RetainedMessages, Router, WillJudge, WillPublisher};
-use crate::session::{NodeSessions, Registry, SessionContext, Unanswered};
+use crate::session::{NodeSessions, Registry, SessionContext, Unanswered, WillWait};
 use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
 use crate::tasks::Tasks;
@@ -214,6 +214,7 @@ impl Parts {
             observer,
             budget,
             unanswered: Unanswered::default(),
+            will_wait: WillWait::default(),
             deferred_ends: TaskTracker::new(),
             is_nearly_full: AtomicBool::new(false),
             connections: AtomicU64::new(1),

@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::registry::Registry;
 use super::unanswered::Unanswered;
+use super::will_wait::WillWait;
 use crate::Observer;
 use crate::lease::{EpochOver, Lease};
 use crate::publish::{RetainedMessages, Router};
@@ -43,6 +44,8 @@ pub(crate) struct SessionContext {
     pub(crate) budget: Budget,
     /// Publishes that wait for their acknowledgement.
     pub(crate) unanswered: Unanswered,
+    /// Lets wills wait for the publishes of their connections.
+    pub(crate) will_wait: WillWait,
     /// Ends of connections that have waited for their publishes and are not committed yet.
     pub(crate) deferred_ends: TaskTracker,
     /// Set while less than the reserve of the volume is free. Messages that have to be stored are refused then.

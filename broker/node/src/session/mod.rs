@@ -20,6 +20,7 @@ mod seen;
 mod shares;
 mod subscribe;
 mod unanswered;
+mod will_wait;
 
 pub use connect::NodeSessions;
 pub(crate) use context::SessionContext;
@@ -28,3 +29,4 @@ pub use local::Surveyed;
 pub use node_session::NodeSession;
 pub(crate) use registry::Registry;
 pub(crate) use unanswered::Unanswered;
+pub(crate) use will_wait::WillWait;

@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
@@ -12,7 +11,7 @@ use covey_supervise::caught;
 use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::context::SessionContext;
@@ -22,10 +21,6 @@ use crate::channel::reply;
 use crate::clock::whole_seconds;
 use crate::publish::{PendingAck, message};
 use crate::shard::{Acknowledgement, ShardClient};
-
-/// Longest time that a will waits for the earlier publishes of its connection, whose group may have no majority. It is less
-/// than a client is kept waiting for the close after its DISCONNECT.
-const WILL_PATIENCE: Duration = Duration::from_secs(4);
 
 /// A session and the connection that holds it.
 #[derive(Debug, Clone)]
@@ -99,7 +94,7 @@ impl NodeSession {
     fn end_after(&self, routed: CancellationToken, end: End) -> BoxFuture<'static, ()> {
         let (session, (committed, is_committed)) = (self.clone(), oneshot::channel());
         let ending = async move {
-            timeout(WILL_PATIENCE, routed.cancelled()).await.ok();
+            session.context.will_wait.wait(&end.client, &routed).await;
             drop(session.shard().call(Operation::End(end)).await);
             reply(committed, ());
         };

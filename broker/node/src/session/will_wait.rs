@@ -1,0 +1,70 @@
+//! The wait of a will for the earlier publishes of its connection. It is bounded, and so is the rate at which a timeout is logged.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+/// Longest time that a will waits for the earlier publishes of its connection, whose group may have no majority. It is less
+/// than a client is kept waiting for the close after its DISCONNECT.
+const WILL_PATIENCE: Duration = Duration::from_secs(4);
+/// Least time between two warnings: a group without a majority holds up the publishes of many clients at once.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Lets the wills of a node wait.
+#[derive(Debug, Default)]
+pub(crate) struct WillWait {
+    /// Time of the last warning, and the number of timeouts since then; `None` before the first.
+    warned: Mutex<Option<(Instant, u64)>>,
+}
+
+impl WillWait {
+    /// Waits until the publishes of a client are `routed`, at most for [`WILL_PATIENCE`].
+    pub(super) async fn wait(&self, client_id: &str, routed: &CancellationToken) {
+        if timeout(WILL_PATIENCE, routed.cancelled()).await.is_err()
+            && let Some(skipped) = self.note_timeout()
+        {
+            warn!(
+                client_id,
+                skipped, "a will no longer waits for the publishes of its connection and may overtake them"
+            );
+        }
+    }
+
+    /// Counts a timeout. If it is to be logged, returns the number of those since the last warning.
+    fn note_timeout(&self) -> Option<u64> {
+        match &mut *self.warned.lock() {
+            Some((at, skipped)) if at.elapsed() < WARNING_INTERVAL => {
+                *skipped += 1;
+                None
+            }
+            warned => Some(warned.replace((Instant::now(), 0)).map_or(0, |(_, skipped)| skipped)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// It is the only test that reaches the warning: tracing caches for all threads whether a call site is enabled.
+    #[tokio::test(start_paused = true)]
+    async fn a_will_waits_four_seconds_and_its_timeout_is_logged_at_a_bounded_rate() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
+        let _default = tracing::subscriber::set_default(subscriber);
+        let (wills, began) = (WillWait::default(), Instant::now());
+        let (stuck, routed) = (CancellationToken::new(), CancellationToken::new());
+        routed.cancel();
+        wills.wait("prompt", &routed).await;
+        for client_id in ["a", "b", "c", "d"] {
+            wills.wait(client_id, &stuck).await;
+        }
+        assert_eq!(began.elapsed().as_secs(), 4 * 4, "a client waits 5 s for the close after its DISCONNECT");
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        let fields: Vec<_> = text.lines().filter_map(|line| Some(line.split_once("overtake them ")?.1)).collect();
+        assert_eq!(fields, [r#"client_id="a" skipped=0"#, r#"client_id="d" skipped=2"#], "{text}");
+    }
+}
