@@ -101,7 +101,7 @@ impl Keys {
 
     fn age(&mut self, now: u64) {
         for Kind { by_use, .. } in &mut self.kinds {
-            while by_use.first().is_some_and(|(used, _)| used.saturating_add(KEPT) < now) {
+            while by_use.first().is_some_and(|(used, _)| is_old(*used, now)) {
                 self.old.extend(by_use.pop_first().map(|(_, key)| key));
             }
         }
@@ -127,6 +127,13 @@ impl Keys {
     }
 }
 
+/// Returns whether a key that was last used at `used` is to be dropped. Tests count the calls as the work of a message.
+fn is_old(used: u64, now: u64) -> bool {
+    #[cfg(test)]
+    tests::EXAMINED.set(tests::EXAMINED.get() + 1);
+    used.saturating_add(KEPT) < now
+}
+
 fn size(key: &str, seen: &Seen) -> u64 {
     (KEY_BYTES + key.len() + NUMBER_BYTES * seen.window.held()) as u64
 }
@@ -137,7 +144,14 @@ fn row_key(key: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    thread_local! {
+        /// Number of keys whose age this thread has examined.
+        pub(super) static EXAMINED: Cell<usize> = const { Cell::new(0) };
+    }
 
     fn will(number: u64) -> Once {
         Once { key: format!("w:0:{number:02}").into(), number: 1, floor: 0 }
@@ -150,6 +164,14 @@ mod tests {
             assert!(!keys.is_repeated(&will(39 - time), time, &mut rows));
         }
         (keys, rows)
+    }
+
+    #[test]
+    fn a_message_examines_only_the_oldest_key_while_that_is_kept() {
+        let (mut keys, mut rows) = forty();
+        EXAMINED.set(0);
+        assert!(!keys.is_repeated(&will(40), 40, &mut rows));
+        assert_eq!(EXAMINED.get(), 1);
     }
 
     #[test]

@@ -31,6 +31,11 @@ fn is_time_due(state: &ShardState, now: u64) -> bool {
     idle >= WILL_TIME_STEP && offline().any(|profile| profile.will.is_some())
 }
 
+/// Returns the operation that brings the exactly-once keys back to [`MAX_KEY_BYTES`]; `None` if they are within it.
+fn bound_keys(state: &ShardState) -> Option<Operation> {
+    (state.key_bytes() > MAX_KEY_BYTES).then_some(Operation::ForgetKeys { keep_bytes: MAX_KEY_BYTES })
+}
+
 impl Leader {
     /// Proposes the end of expired sessions and the wills that are due; again each second until applied, which is
     /// idempotent. Continues the search for expired messages, bounds the exactly-once keys, commits the time of an idle shard,
@@ -49,8 +54,10 @@ impl Leader {
                 if is_expired { Operation::Expire { client, owner } } else { Operation::WillDue { client, owner } };
             term.batch.push(due, Waiter::None);
         }
-        if self.format_level.is_at_least(FormatLevel::FORGET_KEYS) && state.key_bytes() > MAX_KEY_BYTES {
-            term.batch.push(Operation::ForgetKeys { keep_bytes: MAX_KEY_BYTES }, Waiter::None);
+        if self.format_level.is_at_least(FormatLevel::FORGET_KEYS)
+            && let Some(forget) = bound_keys(&state)
+        {
+            term.batch.push(forget, Waiter::None);
         }
         if self.format_level.is_at_least(FormatLevel::DROP_EXPIRED) {
             for operation in term.expiry.search(&state, &term.bodies, term.deliveries.sent(), now) {
@@ -115,5 +122,32 @@ impl Leader {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use covey_core::shard::{Enqueue, Entry, Once, Publication, SenderSeq};
+    use covey_types::{NodeEpoch, NodeId};
+
+    use super::*;
+    use crate::publish::message;
+
+    #[test]
+    fn the_rows_of_keys_that_are_never_used_again_stay_below_16_mib() {
+        let (mut state, mut rows) = (ShardState::default(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
+        for number in 1..=20 {
+            let key = format!("q:{}:{number}", "c".repeat(1 << 20)).into();
+            let once = Some(Once { key, number: 1, floor: 0 });
+            let publication = Publication { once, ..message::of_broker(message::text("a"), "1".into()) };
+            let sender = SenderSeq { node: NodeId::new(1), epoch: NodeEpoch::FIRST, number, floor: 0 };
+            let operations = vec![Operation::Enqueue(Enqueue { sender, publication })];
+            state.apply(Entry { time: 0, operations }, &mut rows);
+            let operations = bound_keys(&state).into_iter().collect();
+            state.apply(Entry { time: 0, operations }, &mut rows);
+        }
+        assert_eq!(rows.keys().filter(|key| key.starts_with(b"oq:")).count(), 15);
     }
 }
