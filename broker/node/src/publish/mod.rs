@@ -8,4 +8,6 @@ mod will;
 pub(crate) use retained::{Job, Reading, RetainedMessages};
 pub(crate) use route::{PendingAck, Router, Unrouted};
 pub(crate) use will::WillPublisher;
+#[cfg(test)]
+pub(crate) use will::allow_for_receipts;
 pub use will::{WillAuthor, WillJudge};

@@ -81,11 +81,6 @@ impl Router {
         qos > QoS::AtMostOnce && self.meta.state.read().matches(&name).values().any(|wanted| *wanted > QoS::AtMostOnce)
     }
 
-    /// Returns whether a stream is open to each node whose transient sessions subscribe to this topic.
-    pub(crate) fn reaches_subscribers(&self, topic: &str) -> bool {
-        topic.parse().is_ok_and(|name| self.peers.wanting(&name).iter().all(|(peer, _)| peer.is_linked()))
-    }
-
     /// Routes a message under an epoch.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ use super::message;
 use super::retained::RetainedMessages;
 use super::route::{PendingAck, Router, Unrouted};
 use crate::lease::Lease;
+use crate::transient::Peers;
 
 /// Pause before a will is published again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -76,10 +77,7 @@ impl WillPublisher {
         let sent = Notify::new();
         let impatient = async {
             sent.notified().await;
-            // After the death of a node, all its devices would wait for a subscriber that was on it too.
-            if self.router.reaches_subscribers(&will.topic) {
-                tokio::time::sleep(RECEIPT_PATIENCE).await;
-            }
+            allow_for_receipts(&self.router.peers, &will.topic).await;
             drop(routed);
             std::future::pending::<()>().await;
         };
@@ -142,6 +140,14 @@ impl WillPublisher {
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,
             }
         }
+    }
+}
+
+/// Sleeps for [`RECEIPT_PATIENCE`], unless no stream is open to a node whose transient sessions subscribe to the topic. After the
+/// death of a node, all its devices would otherwise wait for a subscriber that was on it too.
+pub(crate) async fn allow_for_receipts(peers: &Peers, topic: &str) {
+    if topic.parse().is_ok_and(|name| peers.wanting(&name).iter().all(|(peer, _)| peer.is_linked())) {
+        tokio::time::sleep(RECEIPT_PATIENCE).await;
     }
 }
 

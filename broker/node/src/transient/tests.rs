@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Filters, FromTransient, Incoming, Numbered, PeerDialer, Peers, Stream, ToTransient};
 use crate::frame;
-use crate::publish::message;
+use crate::publish::{allow_for_receipts, message};
 use crate::state::MetaReplica;
 use crate::tasks::Tasks;
 
@@ -110,6 +110,17 @@ async fn a_message_that_was_matched_right_before_the_end_of_its_receivers_gets_a
     let (peer, _) = pair.peers.wanting(&TOPIC.parse().unwrap()).pop().unwrap();
     peer.forget_if_gone(&Member { ended: Some(NodeEpoch::new(2)), ..Member::default() });
     assert_eq!(peer.send(job()).try_recv(), Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connack_does_not_wait_for_the_receipt_of_a_will_from_a_node_without_a_stream() {
+    let Pair { peers, answers, requests: _requests, .. } = Pair::new(2).await;
+    let waits = |topic: &str| allow_for_receipts(&peers, topic).now_or_never().is_none();
+    assert!(waits(TOPIC));
+    drop(answers);
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert!(!waits(TOPIC));
+    assert!(waits("other"), "that node has no subscriber of this topic");
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,10 +4,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::QoS;
+use covey_contract::config::Config;
 use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Sessions};
 use futures::FutureExt as _;
+use tokio::time::timeout;
 
-use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take};
+use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take, undisturbed};
 use crate::test_cluster::{TestCluster, filter, message, request, until, within};
 
 const STATE: &str = "device/state";
@@ -99,4 +101,47 @@ async fn a_node_that_stops_can_wait_for_an_end_that_follows_its_publishes() {
     let committed = device.session.end(Ended { drop_will: false, expiry: None }).unwrap();
     within("the deferred ends are committed", cluster.node(0).finish_deferred_ends()).await;
     assert_eq!(committed.now_or_never(), Some(()));
+}
+
+/// On one thread, the next claim is sent before any task of the former connection runs.
+#[tokio::test]
+async fn the_expiry_of_a_disconnect_is_not_lost_to_the_next_claim() {
+    let cluster = single_node().await;
+    let former = cluster.admit(0, device()).await;
+    drop(former.session.publish(state("online"), None));
+    former.session.end(Ended { drop_will: false, expiry: Some(Duration::ZERO) });
+    assert!(!cluster.admit(0, request("device", 0)).await.session_present);
+}
+
+/// Node 1 stores a message at node 0 after its lease has lapsed and the connection has ended.
+async fn store_without_a_lease(cluster: &mut TestCluster) -> Option<()> {
+    let mut watcher = cluster.admit(0, request("watcher", 600)).await;
+    subscribe(&watcher.session, filter(STATE)).await;
+    let device = cluster.admitted(1, "device").await;
+    cluster.links().cut(1, 0);
+    cluster.links().cut(1, 2);
+    drop(device.session.publish(state("online"), None));
+    until("the lease has lapsed", || !cluster.sessions(1).is_serving()).await;
+    device.session.end(Ended { drop_will: false, expiry: None });
+    drop(device);
+
+    // Node 1 uses no lease before it has the filters of node 2.
+    cluster.links().heal();
+    cluster.links().cut(1, 2);
+    // It is not stored if the lease had lapsed before the publish, or if node 2 has been elected.
+    let is_stored = until("the message is stored", || cluster.node(1).retained_size().0 == 1);
+    timeout(Duration::from_secs(15), is_stored).await.ok()?;
+    cluster.links().heal();
+    assert_eq!(take(&mut watcher).await, "online");
+    Some(())
+}
+
+fn short_lease(config: &mut Config) {
+    keep_clients(config);
+    config.fence.lease = Duration::from_secs(4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_message_that_is_stored_is_routed_although_its_connection_has_ended_without_a_lease() {
+    undisturbed(short_lease, store_without_a_lease).await;
 }
