@@ -27,7 +27,7 @@ pub struct MemoryUse {
 }
 
 impl MemoryUse {
-    /// Returns the use of a limit on this node. For wills it takes the lock of each led shard for a pass over its sessions.
+    /// Returns the use of a limit on this node.
     pub fn read(node: &Node, kind: MemoryKind) -> Self {
         let led = node.groups_led().filter_map(GroupId::as_shard);
         match kind {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use covey_types::{InboxSeq, OwnerEpoch};
 
-use super::command::{Claim, Claimed, End, Outcome};
+use super::command::{Claim, Claimed, End, Outcome, Will};
 use super::session::{Holder, Profile, Session, SessionId};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
@@ -79,6 +79,8 @@ impl ShardState {
         profile.present = true;
         profile.expiry = claim.expiry;
         profile.offline_since = None;
+        self.will_bytes -= profile.will.as_ref().map_or(0, Will::bytes);
+        self.will_bytes += claim.will.as_ref().map_or(0, Will::bytes);
         profile.will = claim.will;
         profile.limits = claim.limits;
         let answer = claimed(session, session.inbox.counters.missed);

@@ -1,11 +1,11 @@
-//! The memory of all subscriptions and of all queues of a shard, and their limits.
+//! The memory of all subscriptions, queues and wills of a shard, and their limits.
 //!
 //! Every replica holds the subscriptions and an index of the queued messages, and each start loads them again. Without limits, sessions
 //! that are offline could make all nodes run out of memory for good.
 
 use serde::{Deserialize, Serialize};
 
-use super::command::Outcome;
+use super::command::{Outcome, Will};
 use super::session::{SessionId, Slot};
 use super::state::ShardState;
 use crate::rows::{self, Rows};
@@ -38,7 +38,19 @@ impl Slot {
     }
 }
 
+impl Will {
+    /// Returns the bytes of memory that the will is charged.
+    pub fn bytes(&self) -> u64 {
+        (self.topic.len() + self.body.len()) as u64
+    }
+}
+
 impl ShardState {
+    /// Returns the bytes that the wills of all sessions, and those that are due, are charged.
+    pub fn will_bytes(&self) -> u64 {
+        self.will_bytes
+    }
+
     /// Returns the bytes of memory that the index of all queued messages is charged.
     pub fn index_bytes(&self) -> u64 {
         self.slot_bytes + BODY_BYTES * self.bodies.len() as u64

@@ -197,7 +197,9 @@ impl ShardState {
             b'l' => self.subscription_limit = Some(rows::decode(kind, value)?),
             b'k' => self.queue_limits = Some(rows::decode(kind, value)?),
             b'w' => {
-                self.wills.insert(one()?, rows::decode::<Will>(kind, value)?);
+                let (number, will) = (one()?, rows::decode::<Will>(kind, value)?);
+                self.will_bytes += will.bytes();
+                self.wills.insert(number, will);
             }
             b'o' => {
                 let name = key.get(1..).and_then(|name| std::str::from_utf8(name).ok()).ok_or(unreadable)?;

@@ -108,6 +108,8 @@ pub struct ShardState {
     pub(super) keys: Keys,
     /// Wills to be published, by number.
     pub(super) wills: BTreeMap<u64, Will>,
+    /// Bytes that those wills and the wills of sessions are charged.
+    pub(super) will_bytes: u64,
     /// Inboxes of removed sessions and shares whose slots are still to be deleted; none is empty.
     pub(super) discarded: BTreeMap<SessionId, Inbox>,
     /// Sessions that are still held under an epoch that has ended.
@@ -162,7 +164,9 @@ impl ShardState {
             Operation::WillDue { client, owner } => self.will_due(&client, owner, rows),
             Operation::WillDone { will } => {
                 rows.delete(rows::key(b'w', &[will]));
-                Outcome::Known(self.wills.remove(&will).is_some())
+                let done = self.wills.remove(&will);
+                self.will_bytes -= done.as_ref().map_or(0, Will::bytes);
+                Outcome::Known(done.is_some())
             }
             Operation::Join(join) => self.join(join, rows),
             Operation::Leave { share, client, owner } => self.leave_share(&share, &client, owner, rows),
@@ -216,7 +220,7 @@ impl ShardState {
         }
     }
 
-    /// Assigns a number to the will and stores it for the leader.
+    /// Assigns a number to the will of a session and stores it for the leader. It stays charged.
     fn queue_will(&mut self, will: Option<Will>, rows: &mut dyn Rows) {
         let Some(will) = will else { return };
         self.header.last_will += 1;
@@ -229,13 +233,12 @@ impl ShardState {
     pub(super) fn end(&mut self, end: &End, rows: &mut dyn Rows) -> Outcome {
         let Some((id, session)) = self.held(&end.client, end.owner) else { return Outcome::Stale };
         let profile = &mut session.profile;
-        if end.drop_will {
-            profile.will = None;
-        }
+        let dropped = profile.will.take_if(|_| end.drop_will);
         // MQTT 5, section 3.14.2.2.2: DISCONNECT must not set an expiry if that of CONNECT was 0.
         if let Some(expiry) = end.expiry.filter(|_| profile.expiry > 0) {
             profile.expiry = expiry;
         }
+        self.will_bytes -= dropped.as_ref().map_or(0, Will::bytes);
         self.leave(id, rows);
         self.remove_if_over(id, rows);
         Outcome::Done
@@ -255,6 +258,7 @@ impl ShardState {
             *self.durable_by_user.entry(profile.principal.clone()).or_default() += 1;
         }
         self.subscription_bytes += profile.subscriptions.keys().map(|filter| subscription_bytes(filter)).sum::<u64>();
+        self.will_bytes += profile.will.as_ref().map_or(0, Will::bytes);
         self.clients.insert(profile.client.clone(), id);
         self.sessions.insert(id, session);
     }

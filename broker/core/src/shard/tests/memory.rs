@@ -1,4 +1,4 @@
-//! The limits of the index of all queues.
+//! The limits of the index of all queues, and the bytes of all wills.
 
 use super::*;
 
@@ -52,4 +52,44 @@ fn the_size_of_the_rows_is_not_underestimated_and_falls_with_the_queue() {
     }
     shard.apply(Operation::Acknowledge { client: "c".into(), owner, ranges: vec![range(0, 99)] });
     assert_eq!((shard.state.row_bytes(), shard.state.index_bytes()), empty);
+}
+
+/// Applies an operation, and checks the kept sum of the wills against a recount, also after a restart.
+fn expect_wills(shard: &mut Shard, operation: Operation, expected: u64) {
+    shard.apply(operation);
+    for state in [&shard.state, &ShardState::restore(shard.rows.clone()).unwrap()] {
+        let of_sessions = state.sessions().filter_map(|(_, session)| session.profile.will.as_ref());
+        let counted: u64 = of_sessions.chain(state.wills().map(|(_, will)| will)).map(Will::bytes).sum();
+        assert_eq!((state.will_bytes(), counted), (expected, expected));
+    }
+}
+
+#[test]
+fn the_kept_sum_of_the_wills_equals_a_recount() {
+    let with_will = |connection: u64, bytes: usize, delay: u32| {
+        let Operation::Claim(claim) = claim("c", 60, connection) else { unreachable!() };
+        let body = Bytes::from(vec![0; bytes - 1]);
+        let will = Will { topic: "w".into(), qos: QoS::AtLeastOnce, retain: false, delay, body };
+        Operation::Claim(Claim { will: Some(will), ..claim })
+    };
+    let end = |owner: u64, drop_will: bool| {
+        Operation::End(End { client: "c".into(), owner: OwnerEpoch::new(owner), expiry: None, drop_will })
+    };
+    let mut shard = Shard { time: 1000, ..Shard::default() };
+    expect_wills(&mut shard, with_will(1, 1, 0), 1);
+    // A takeover makes a will without a delay due, and discards one with a delay.
+    expect_wills(&mut shard, with_will(2, 20, 5), 21);
+    expect_wills(&mut shard, with_will(3, 300, 5), 301);
+    expect_wills(&mut shard, end(3, true), 1);
+    expect_wills(&mut shard, with_will(4, 40, 5), 41);
+    expect_wills(&mut shard, end(4, false), 41);
+    shard.time += 5000;
+    expect_wills(&mut shard, Operation::WillDue { client: "c".into(), owner: OwnerEpoch::new(4) }, 41);
+    expect_wills(&mut shard, with_will(5, 500, 600), 541);
+    expect_wills(&mut shard, end(5, false), 541);
+    shard.time += 60_000;
+    expect_wills(&mut shard, Operation::Expire { client: "c".into(), owner: OwnerEpoch::new(5) }, 541);
+    for (will, left) in [(1, 540), (1, 540), (2, 500), (3, 0)] {
+        expect_wills(&mut shard, Operation::WillDone { will }, left);
+    }
 }

@@ -413,7 +413,7 @@ fn view(state: &ShardState) -> String {
     let shares: Vec<_> = state.shares().collect();
     let routes: Vec<_> = state.routes().collect();
     let wills: Vec<_> = state.wills().collect();
-    let bytes = (state.subscription_bytes(), state.index_bytes(), state.queue_limits());
+    let bytes = (state.subscription_bytes(), state.index_bytes(), state.will_bytes(), state.queue_limits());
     format!("{} {sessions:?} {shares:?} {routes:?} {wills:?} {bytes:?}", state.time())
 }
 

@@ -74,7 +74,7 @@ impl Memory {
 
     /// Returns the use of the limit for large wills in the fullest of these shards.
     pub(crate) fn will_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
-        MemoryUse { used: self.fullest(shards, count_wills), limit: self.large_will_limit() }
+        MemoryUse { used: self.fullest(shards, ShardState::will_bytes), limit: self.large_will_limit() }
     }
 
     /// Returns the use of the limit for backlogs by the queues of all these shards.
@@ -106,7 +106,7 @@ pub(super) struct Limits {
     queues: Option<QueueLimits>,
     /// Shards of which this node has a replica. The state of one that it has given up never shrinks, so it must not count.
     pub(super) held: Vec<ShardId>,
-    /// Bytes of all wills at the last count, and of those admitted since.
+    /// Bytes of all wills at the last reading, and of those admitted since.
     will_bytes: u64,
     /// True while the warning that subscriptions are near their limit need not be repeated.
     has_warned_of_subscriptions: bool,
@@ -120,21 +120,11 @@ impl Limits {
             held,
             subscriptions: state.subscription_limit(),
             queues: state.queue_limits(),
-            will_bytes: count_wills(state),
+            will_bytes: state.will_bytes(),
             has_warned_of_subscriptions: false,
             has_warned_of_queues: false,
         }
     }
-}
-
-fn will_bytes(will: &Will) -> u64 {
-    (will.topic.len() + will.body.len()) as u64
-}
-
-/// Returns the bytes of the wills of all sessions, and of those that are due.
-fn count_wills(state: &ShardState) -> u64 {
-    let of_sessions = state.sessions().filter_map(|(_, session)| session.profile.will.as_ref());
-    of_sessions.chain(state.wills().map(|(_, will)| will)).map(will_bytes).sum()
 }
 
 /// Returns whether `bytes` have risen above nine tenths of `limit` since the last call.
@@ -171,9 +161,9 @@ impl Leader {
         }
     }
 
-    /// Counts the wills, and logs when subscriptions or queues come near their limit.
+    /// Reads the bytes of the wills anew, and logs when subscriptions or queues come near their limit.
     pub(super) fn watch_memory(&self, term: &mut Term, state: &ShardState) {
-        term.limits.will_bytes = count_wills(state);
+        term.limits.will_bytes = state.will_bytes();
         let (shard, bytes, limit) = (self.shard.get(), state.subscription_bytes(), self.memory.subscription_limit());
         if has_come_near(bytes, limit, &mut term.limits.has_warned_of_subscriptions) {
             warn!(
@@ -198,9 +188,9 @@ impl Leader {
     /// Returns whether there is room for a will, and counts it if so. There is always room for one that is no larger than the
     /// one that it replaces.
     pub(super) fn admit_will(&self, term: &mut Term, will: &Will, former: Option<&Will>) -> bool {
-        let bytes = will_bytes(will);
+        let bytes = will.bytes();
         let limit = if bytes <= SMALL_WILL_BYTES { self.memory.will_limit() } else { self.memory.large_will_limit() };
-        let growth = bytes.saturating_sub(former.map_or(0, will_bytes));
+        let growth = bytes.saturating_sub(former.map_or(0, Will::bytes));
         let has_room = growth == 0 || term.limits.will_bytes < limit;
         if has_room {
             term.limits.will_bytes += growth;
