@@ -15,6 +15,7 @@ mod partitions;
 mod redelivery;
 mod resize;
 mod retained;
+mod retained_order;
 mod routes;
 mod sessions;
 mod shard_links;

@@ -5,16 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::QoS;
-use covey_mqtt::session::{
-    ConnectRequest, Connected, Ended, Event, Message, Published, Session, Sessions, Subscription,
-};
-use covey_node::NodeSession;
-use covey_types::GroupId;
+use covey_mqtt::session::{ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
 use futures::future::join_all;
 
 use crate::client::Client;
-use crate::one_shard::{self, SHARD, keep_clients, publish, subscribe, unsubscribe};
-use crate::test_cluster::{TestCluster, delivery, filter, message, receive, request, until, within};
+use crate::test_cluster::{TestCluster, delivery, filter, message, receive, request, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
 
@@ -257,57 +252,4 @@ async fn a_repeated_qos_2_publish_does_not_replace_a_newer_retained_message() {
     let mut subscriber = cluster.admitted(0, "subscriber").await;
     subscriber.session.subscribe(vec![filter("state")]).await;
     assert_eq!(receive(&mut subscriber).await.0, "newer");
-}
-
-/// Returns a durable and a transient session on node 1.
-async fn both_kinds(cluster: &TestCluster) -> Vec<Connected<NodeSession>> {
-    join_all([("durable", 600), ("transient", 0)].map(|(kind, expiry)| cluster.admit(1, request(kind, expiry)))).await
-}
-
-async fn write_state(writer: &impl Session, number: u32) {
-    let published = publish(writer, Message { retain: true, ..message("state", &number.to_string()) }).await;
-    assert_ne!(published, Published::QuotaExceeded);
-}
-
-/// Subscribes, takes one copy, and unsubscribes. Returns the number and the RETAIN flag of the copy.
-///
-/// A SUBSCRIBE that is repeated to a new leader may bring a second copy. The identifier tells it from that of this round.
-async fn first_copy(subscriber: &mut Connected<NodeSession>, round: u32) -> (u32, bool) {
-    subscribe(&subscriber.session, Subscription { identifier: Some(round), ..filter("state") }).await;
-    let copy = loop {
-        let copy = delivery(subscriber).await;
-        subscriber.session.acknowledge(copy.packet_id.unwrap());
-        if copy.subscription_identifiers == [round] {
-            break copy;
-        }
-    };
-    unsubscribe(&subscriber.session, "state").await;
-    (std::str::from_utf8(&copy.message.payload).unwrap().parse().unwrap(), copy.message.retain)
-}
-
-/// Node 1 reads for both kinds of session, and follows node 0 in the retained group.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_subscription_right_after_a_retained_write_on_another_node_gets_no_older_message() {
-    const FAST_ROUNDS: u32 = 50;
-    let cluster = one_shard::cluster(keep_clients).await;
-    join_all([cluster.lead(SHARD, 1), cluster.lead(GroupId::META, 2)]).await;
-    let writer = cluster.admitted(2, "writer").await;
-    let mut subscribers = both_kinds(&cluster).await;
-    let applied = |ordinal: usize| cluster.node(ordinal).group_status(GroupId::RETAINED).applied;
-    let rounds = async {
-        let (mut round, mut behind) = (0_u32, 0_u32);
-        while behind < 5 {
-            round += 1;
-            if round > FAST_ROUNDS {
-                // Over a fast link a replica catches up sooner than a SUBSCRIBE is committed.
-                cluster.lead(GroupId::RETAINED, 0).await;
-                cluster.links().delay(0, 1, Duration::from_millis(80));
-            }
-            write_state(&writer.session, round).await;
-            behind += u32::from(round > FAST_ROUNDS && applied(1) < applied(0));
-            let found = join_all(subscribers.iter_mut().map(|subscriber| first_copy(subscriber, round))).await;
-            assert_eq!(found, [(round, true); 2], "durable and transient");
-        }
-    };
-    within("five rounds in which node 1 lacks the write", Box::pin(rounds)).await;
 }
