@@ -13,7 +13,6 @@ const usage = `clients: the MQTT clients of the tests
 
   clients worker     receives jobs until SIGTERM and reconnects whenever its connection ends
   clients publisher  publishes numbered jobs, each until it is acknowledged
-  clients verify     checks the journals of a worker and a publisher
   clients incident   publishes right after each SUBACK, on every node, and checks that all messages arrive
   clients probe      makes one connection and reports the broker's answers
 
@@ -21,7 +20,7 @@ Each prints its options with -h.`
 
 func main() {
 	programs := map[string]func(context.Context, []string) error{
-		"worker": worker, "publisher": publisher, "verify": verify, "incident": incident, "probe": probe,
+		"worker": worker, "publisher": publisher, "incident": incident, "probe": probe,
 	}
 	if len(os.Args) < 2 || programs[os.Args[1]] == nil {
 		fmt.Fprintln(os.Stderr, usage)

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -24,11 +25,11 @@ func TestWorkerMissesNothingWhereSessionsAreKept(t *testing.T) {
 	}
 }
 
-// Without a Session Expiry Interval Mosquitto ends the session with the connection. verify must report the lost jobs.
-func TestVerifySeesTheLossWhereSessionsAreNotKept(t *testing.T) {
+// Without a Session Expiry Interval Mosquitto ends the session with the connection. The checker must report the lost jobs.
+func TestCheckerSeesTheLossWhereSessionsAreNotKept(t *testing.T) {
 	b := startMosquitto(t)
 	out, err := b.story(t)
-	if err == nil || !strings.Contains(out, "never arrived") || !strings.Contains(out, "without session present") {
+	if err == nil || !strings.Contains(out, "delivered: ") || !strings.Contains(out, "session_kept: ") {
 		t.Fatalf("the loss was not reported: %v\n%s", err, out)
 	}
 }
@@ -130,9 +131,13 @@ func (b *mosquitto) probe(t *testing.T, into *answers, args ...string) {
 }
 
 // story publishes 300 jobs while the worker is stopped once and killed once, and the broker is restarted once. It
-// returns output and error of verify.
+// returns output and error of the checker.
 func (b *mosquitto) story(t *testing.T, options ...string) (string, error) {
 	t.Helper()
+	checker := os.Getenv("COVEY_CHECKER")
+	if checker == "" {
+		t.Fatal("COVEY_CHECKER must be the absolute path of check-journals, which `cargo build -p covey-checker` builds")
+	}
 	received, sent := filepath.Join(b.dir, "worker.jsonl"), filepath.Join(b.dir, "publisher.jsonl")
 	login := []string{"-user", "u", "-password", "p"}
 	work := func() *exec.Cmd {
@@ -169,14 +174,14 @@ func (b *mosquitto) story(t *testing.T, options ...string) (string, error) {
 	if err := publisher.Wait(); err != nil {
 		t.Fatal(err)
 	}
-	// Wait for the last jobs. If jobs are lost, this ends after five seconds.
-	last := time.Now().Add(5 * time.Second)
-	for seen(received, kindJob) < 300 && time.Now().Before(last) {
+	// Wait for the last job. If it is lost, this ends after ten seconds.
+	last := time.Now().Add(10 * time.Second)
+	for !hasJob(received, "300") && time.Now().Before(last) {
 		time.Sleep(50 * time.Millisecond)
 	}
 	_ = worker.Process.Signal(syscall.SIGTERM)
 	_ = worker.Wait()
-	out, err := b.client("verify", "-worker", received, "-publisher", sent, "-count", "300").CombinedOutput()
+	out, err := exec.Command(checker, received, sent, "300").CombinedOutput()
 	return string(out), err
 }
 
@@ -190,6 +195,12 @@ func seen(path, kind string) int {
 		}
 	}
 	return count
+}
+
+// hasJob returns whether a worker has received a job. The number of its records does not tell, because jobs may come again.
+func hasJob(path, payload string) bool {
+	records, _ := readJournal(path)
+	return slices.ContainsFunc(records, func(r record) bool { return r.Kind == kindJob && r.Payload == payload })
 }
 
 // dropOneArrival removes one arrival from a journal and returns the error of conclude.

@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// record is one event that a client observed. Which fields are set depends on Kind.
+// record is one event that a client observed. Which fields are set depends on Kind. The program check-journals of
+// tests/checker reads those of the worker and the publisher.
 type record struct {
 	Time time.Time `json:"time"`
 	Kind string    `json:"kind"`
@@ -23,6 +24,7 @@ type record struct {
 	// job
 	Topic   string `json:"topic,omitempty"`
 	Payload string `json:"payload,omitempty"`
+	Packet  uint16 `json:"packet,omitempty"`
 	Dup     bool   `json:"dup,omitempty"`
 
 	// acknowledged (publisher)

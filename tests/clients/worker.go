@@ -47,7 +47,8 @@ func worker(ctx context.Context, args []string) error {
 			ClientID: *id,
 			OnPublishReceived: []func(paho.PublishReceived) (bool, error){func(p paho.PublishReceived) (bool, error) {
 				// The library acknowledges after this returns, so every acknowledged job is in the journal.
-				j.write(record{Kind: kindJob, Topic: p.Packet.Topic, Payload: string(p.Packet.Payload), Dup: p.Packet.Duplicate()})
+				job := p.Packet
+				j.write(record{Kind: kindJob, Topic: job.Topic, Payload: string(job.Payload), Packet: job.PacketID, Dup: job.Duplicate()})
 				return true, nil
 			}},
 			OnClientError: func(err error) { j.write(record{Kind: kindDisconnected, Detail: err.Error()}) },

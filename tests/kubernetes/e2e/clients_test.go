@@ -3,7 +3,6 @@ package e2e
 import (
 	"bufio"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -239,15 +238,26 @@ func TestRepeatedJobsCountOnce(t *testing.T) {
 	}
 }
 
-// verify checks a worker's journal against a publisher's.
+// verify has the checker of tests/checker judge the journals of a worker and a publisher, which must have ended. The publisher
+// must have started after the worker's first SUBACK, and at least `count` of its jobs must have been acknowledged.
 func (s *scenario) verify(received, sent string, count int) {
 	s.Helper()
-	out, err := exec.Command(clientsBinary, "verify", "-worker", received, "-publisher", sent, "-count", fmt.Sprint(count)).CombinedOutput()
-	s.Log(strings.TrimSpace(string(out)))
-	var exit *exec.ExitError
-	if errors.As(err, &exit) {
-		s.Fatal("`clients verify` found problems")
-	} else if err != nil {
+	checker := os.Getenv("COVEY_CHECKER")
+	if checker == "" {
+		s.Fatal("COVEY_CHECKER must be the absolute path of check-journals, which `cargo build -p covey-checker` builds")
+	}
+	out, err := exec.Command(checker, received, sent, fmt.Sprint(count)).CombinedOutput()
+	verdict := strings.TrimSpace(string(out))
+	if err == nil {
+		s.Log(verdict)
+		return
+	}
+	s.Errorf("the checker: %v: %s", err, verdict)
+	// The end of the test removes the journals, and another run takes long and may pass.
+	kept, err := os.MkdirTemp("", "covey-journals-")
+	if err != nil {
 		s.Fatal(err)
 	}
+	s.must(exec.Command("cp", received, sent, kept))
+	s.Fatalf("the journals are in %s", kept)
 }
