@@ -70,4 +70,8 @@ pub enum Event {
     Answered { node: usize, at: Duration },
     /// Nothing reaches a node in this time.
     CutOff { node: usize, from: Duration, until: Duration },
+    /// CONNECT with a will that only transient sessions subscribe to, with this filter. `has_will` is `false` for it.
+    WillLeft { connection: ConnectionId, filter: String },
+    /// The cluster is whole, and has had the time to publish the wills of all connections that have ended.
+    Settled,
 }

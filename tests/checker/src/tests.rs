@@ -129,6 +129,23 @@ fn a_node_that_is_cut_off_for_a_lease_answers_nothing() {
 }
 
 #[test]
+fn a_transient_session_is_owed_the_wills_that_it_has_watched_from_start_to_end() {
+    let session = SessionId::Transient(8);
+    let (suback, connect) = (subscribed(session, TOPIC), [Event::WillLeft { connection: 9, filter: TOPIC.into() }]);
+    let (connack, closed, settled) =
+        (connected(false, false, None), [Event::Closed { connection: 9 }], [Event::Settled]);
+    let will = [Event::Delivered { session, received: received(9, 1), is_new: true }];
+    let unsubscribe = [Event::Requested { session, filter: TOPIC.into(), subscribe: false }];
+    violates(&["transient_wills"], &[&suback, &connect, &connack, &closed, &settled]);
+    violates(&[], &[&suback, &connect, &connack, &closed, &will, &settled]);
+    violates(&[], &[&connect, &suback, &connack, &closed, &settled]);
+    violates(&[], &[&suback, &connect, &closed, &settled]);
+    violates(&[], &[&suback, &connect, &connack, &settled, &closed]);
+    violates(&[], &[&suback, &connect, &connack, &closed, &unsubscribe, &settled]);
+    violates(&[], &[&suback, &connect, &connack, &closed, &[Event::Closed { connection: 8 }], &settled]);
+}
+
+#[test]
 fn a_will_is_published_if_and_only_if_its_connection_has_ended() {
     let (connack, closed, will) = (connected(true, false, None), [Event::Closed { connection: 9 }], got(9, 1));
     violates(&[], &[&connack]);

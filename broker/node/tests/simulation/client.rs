@@ -7,12 +7,14 @@ use covey_checker::{EVERYTHING, FORMER_FILTER};
 use covey_codec::packet::PublishProperties;
 use covey_codec::{ProtocolVersion, QoS};
 use covey_mqtt::session::{ConnectRequest, Message};
+use covey_types::ShardId;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use crate::connection::{Connection, FromNode, ToNode, text};
 use crate::history::{Event, MessageId, Received, SessionId, count, next_number, record};
 use crate::machine::Machine;
 use crate::scheduler::now;
+use crate::world::SHARDS;
 
 /// Name of the count of CONNECT, PUBLISH, SUBSCRIBE and UNSUBSCRIBE packets that were answered with success.
 pub(crate) const OPERATIONS: &str = "client operations";
@@ -20,6 +22,8 @@ pub(crate) const OPERATIONS: &str = "client operations";
 pub(crate) const PUBLISHERS: usize = 4;
 /// Topic of the [`Role::Device`] and of its wills.
 const PRESENCE: &str = "will/device";
+/// Filter of the wills of [`Role::Loner`]. They are not retained and match no durable session, so they wait for nodes only.
+const GONE: &str = "gone/+";
 /// Topics of each publisher. The messages of the first are retained.
 const TOPICS: usize = 3;
 /// Most incomplete publishes of a publisher.
@@ -37,6 +41,8 @@ pub(crate) enum Role {
     Visitor,
     /// Subscribes to the wills, which are retained, and replaces each one that it gets.
     Watcher,
+    /// Subscribes to [`GONE`] with a transient session on one node, and never leaves its connection.
+    TransientWatcher,
     /// Has a retained will, replaces it after each CONNACK, and then reads the topic. Each connection has a new session.
     Device,
     /// Stays with one node and publishes what matches nothing, so that only the lease holds its acknowledgements back.
@@ -74,7 +80,7 @@ struct Flight {
 #[derive(Debug)]
 pub(crate) struct Client {
     number: usize,
-    role: Role,
+    pub(crate) role: Role,
     /// Of its publishes and subscriptions.
     qos: QoS,
     connection: Option<Connection>,
@@ -124,6 +130,15 @@ impl Client {
         self.session.is_some() && self.flights.is_empty() && self.request.is_none() && self.unreleased.is_empty()
     }
 
+    fn id(&self) -> String {
+        format!("client-{}", self.number)
+    }
+
+    /// Returns the shard of its session (docs/clustering.md#groups).
+    pub(crate) fn shard(&self) -> ShardId {
+        ShardId::all(SHARDS).nth(crc32c::crc32c(self.id().as_bytes()) as usize % usize::from(SHARDS)).unwrap()
+    }
+
     /// Gives the client its turn, if that is due.
     pub(crate) fn step(&mut self, machines: &[Machine], pace: Pace) {
         if now() < self.wakes {
@@ -138,7 +153,8 @@ impl Client {
             self.renew_patience();
         }
         // Without faults it has no reason to leave, and a new connection would hide one that hangs.
-        if (pace != Pace::Finish && now() > self.deadline) || pace.once_in(800) {
+        let is_impatient = pace != Pace::Finish && now() > self.deadline;
+        if self.role != Role::TransientWatcher && (is_impatient || pace.once_in(800)) {
             return self.leave(rand::random());
         }
         while let Some(connection) = &mut self.connection {
@@ -161,6 +177,13 @@ impl Client {
         }
     }
 
+    /// Subscribes to a filter unless it has it. The client must have a session and no open request.
+    pub(crate) fn subscribe(&mut self, filter: &str) {
+        if !self.filters.contains(filter) {
+            self.toggle(filter.into());
+        }
+    }
+
     fn work(&mut self, pace: Pace) {
         let may_request = self.request.is_none();
         match self.role {
@@ -176,18 +199,19 @@ impl Client {
             Role::Device if self.is_idle() && self.filters.is_empty() => self.toggle(PRESENCE.into()),
             Role::Device if self.is_idle() && pace.once_in(50) => self.leave(rand::random()),
             Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish("unheard".into(), false),
-            Role::Watcher if may_request && self.filters.is_empty() => self.toggle("will/+".into()),
-            Role::Reader if may_request && self.filters.is_empty() => self.toggle(EVERYTHING.into()),
+            Role::Watcher if may_request => self.subscribe("will/+"),
+            Role::TransientWatcher if may_request => self.subscribe(GONE),
+            Role::Reader if may_request => self.subscribe(EVERYTHING),
             _ => {}
         }
     }
 
     fn is_durable(&self) -> bool {
-        !matches!(self.role, Role::Visitor | Role::Device | Role::Reader)
+        !matches!(self.role, Role::Visitor | Role::TransientWatcher | Role::Device | Role::Reader)
     }
 
-    fn has_will(&self) -> bool {
-        !matches!(self.role, Role::Watcher | Role::Loner | Role::Reader)
+    fn has_retained_will(&self) -> bool {
+        !matches!(self.role, Role::Watcher | Role::TransientWatcher | Role::Loner | Role::Reader)
     }
 
     fn renew_patience(&mut self) {
@@ -201,9 +225,15 @@ impl Client {
     fn connect(&mut self, machines: &[Machine]) {
         let id = next_number();
         let is_device = self.role == Role::Device;
-        let will_topic = if is_device { PRESENCE.into() } else { format!("will/{id}") };
+        let will = if self.role == Role::Loner {
+            record(Event::WillLeft { connection: id, filter: GONE.into() });
+            Some(message(id, &format!("gone/{id}"), QoS::ExactlyOnce, false))
+        } else {
+            let topic = if is_device { PRESENCE.into() } else { format!("will/{id}") };
+            self.has_retained_will().then(|| message(id, &topic, QoS::ExactlyOnce, true))
+        };
         let request = ConnectRequest {
-            client_id: text(&format!("client-{}", self.number)),
+            client_id: text(&self.id()),
             assigned: false,
             principal: "someone".into(),
             version: ProtocolVersion::V5,
@@ -211,18 +241,18 @@ impl Client {
             // The shard delivers only to the owner, so a device does not read the will that its own end has caused.
             expiry: if self.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
             receive_maximum: if self.is_durable() { rand::random_range(2..20) } else { u16::MAX },
-            will: self.has_will().then(|| message(id, &will_topic, QoS::ExactlyOnce, true)),
+            will,
             will_delay: Duration::ZERO,
             access_revision: Some(1),
         };
-        let node =
-            if self.role == Role::Loner { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
+        let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
+        let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
         self.connection = Some(Connection::open(id, machines, node, request));
         self.renew_patience();
     }
 
     /// Leaves the connection with all that it has not read. If it `stays_open`, its node does not notice.
-    fn leave(&mut self, stays_open: bool) {
+    pub(crate) fn leave(&mut self, stays_open: bool) {
         let connection = self.connection.take().unwrap();
         if self.session.take().is_some() && stays_open {
             record(Event::Abandoned { connection: connection.id });
@@ -297,7 +327,8 @@ impl Client {
             if self.is_durable() { SessionId::Durable(self.number) } else { SessionId::Transient(connection) };
         self.session = Some(session);
         count(OPERATIONS);
-        record(Event::Connected { session, connection, has_will: self.has_will(), present, filters: Some(filters) });
+        let has_will = self.has_retained_will();
+        record(Event::Connected { session, connection, has_will, present, filters: Some(filters) });
         for flight in &self.flights {
             if flight.has_pubrec {
                 self.send(ToNode::Pubrel(flight.packet));

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio_util::sync::CancellationToken;
 
 use crate::history::{ConnectionId, Event, Received, count, record};
 use crate::machine::Machine;
@@ -56,7 +57,9 @@ impl Connection {
     pub(crate) fn open(id: ConnectionId, machines: &[Machine], node: usize, request: ConnectRequest) -> Self {
         tracing::debug!(connection = id, node, client = %request.client_id, "connecting");
         let ((to, packets), (out, from)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        machines[node].spawn(|started| serve(started.0.sessions(), node, request, packets, out));
+        if let Some(draining) = machines[node].listener() {
+            machines[node].spawn(|started| serve(started.0.sessions(), node, request, packets, out, draining));
+        }
         Self { id, to, from }
     }
 
@@ -75,6 +78,7 @@ async fn serve(
     request: ConnectRequest,
     mut packets: UnboundedReceiver<ToNode>,
     out: UnboundedSender<FromNode>,
+    draining: CancellationToken,
 ) {
     let Ok(Connected { session_present, filters, session, mut events, .. }) = sessions.connect(request).await else {
         return;
@@ -96,6 +100,7 @@ async fn serve(
                 Some(packet) => drop(out.send(packet)),
                 None => break,
             },
+            () = draining.cancelled() => break,
             Some(packet) = publishes.next() => answer(packet),
             Some(packet) = others.next() => answer(packet),
             packet = packets.recv() => match packet {

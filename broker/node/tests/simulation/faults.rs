@@ -17,6 +17,7 @@ use crate::history::{Event, count, counted, record};
 use crate::machine::Machine;
 use crate::network::Link;
 use crate::scheduler::now;
+use crate::schedules;
 use crate::world::World;
 
 /// Faults go on until the clients have completed this many operations.
@@ -42,6 +43,8 @@ enum Fault {
     BrokenConnections,
     StalledConnections,
     Pause,
+    /// The process closes its clients, hands its leaderships over and ends, as on SIGTERM.
+    OrderlyStop,
     /// The process ends; its machine closes the connections and keeps what was written.
     Kill,
     /// A machine vanishes, with some of what was not synced.
@@ -57,7 +60,8 @@ enum Fault {
     FlippedBit,
 }
 
-/// The faults of which each round has two. A disk is lost at most once in a seed, so that a majority is always left.
+/// The faults of which each round has two, besides one orderly stop. A disk is lost at most once in a seed, so that a majority is
+/// always left.
 const ROUND: [Fault; 15] = [
     Fault::Isolation,
     Fault::CutInbound,
@@ -82,17 +86,22 @@ pub(crate) fn run(seed: u64, root: &Path) {
     let nodes = if seed % 5 == 3 { 5 } else { 3 };
     let mut world = World::new(nodes, root);
     world.run_for(Duration::from_secs(2));
-    if seed % 4 == 1 {
-        roll_back(&mut world, plan.random_range(0..nodes));
-    }
     if seed % 8 == 6 && nodes == 3 {
         unbalance(&mut world);
+    }
+    schedules::skip_an_enqueue(&mut world);
+    if nodes == 5 {
+        schedules::end_an_epoch_during_a_will(&mut world);
+    }
+    if seed % 4 == 1 {
+        roll_back(&mut world, plan.random_range(0..nodes));
     }
     let mut lost_disk =
         seed.is_multiple_of(2).then_some(if seed % 8 == 4 { Fault::FlippedBit } else { Fault::LostDisk });
     let mut healed = now();
     for _ in 0..MAX_ROUNDS {
-        let mut faults: Vec<Fault> = ROUND.into_iter().chain(ROUND).chain(lost_disk.take()).collect();
+        let mut faults: Vec<Fault> =
+            ROUND.into_iter().chain(ROUND).chain([Fault::OrderlyStop]).chain(lost_disk.take()).collect();
         faults.shuffle(&mut plan);
         for fault in faults {
             let node = plan.random_range(0..nodes);
@@ -181,6 +190,7 @@ fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration)
         Fault::SlowLinks => links.iter().for_each(|link| world.network.slow_down(*link, until)),
         Fault::BrokenConnections => world.network.break_streams(node, 0.5),
         Fault::Pause => world.machines[node].pause(until),
+        Fault::OrderlyStop => world.machines[node].stop(until),
         Fault::Kill => {
             world.machines[node].crash(Unsynced::Kept);
             world.machines[node].pause(until);

@@ -30,6 +30,9 @@ use crate::history::count;
 use crate::network::Network;
 use crate::scheduler::{Scheduler, now, once_in};
 
+/// Time that a broker which stops takes at most to hand its leaderships over.
+const HANDOVER: Duration = Duration::from_secs(5);
+
 pub(crate) struct Machine {
     ordinal: usize,
     config: Arc<Config>,
@@ -47,6 +50,8 @@ pub(crate) struct Machine {
     paused_until: Duration,
     /// Time until which a write takes a long time.
     pub(crate) slow_until: Duration,
+    /// Time until which the log writes nothing.
+    pub(crate) stalled_until: Duration,
     /// Number of fsyncs of blocking work after which the machine crashes, at the next one; `None` if it does not.
     pub(crate) fsyncs_left: Option<u32>,
 }
@@ -57,6 +62,19 @@ struct Process {
     identity: Arc<Identity>,
     started: Arc<OnceLock<Started>>,
     has_log_failed: Arc<AtomicBool>,
+    stop: Stop,
+}
+
+/// The parts of a process that its orderly stop uses.
+#[derive(Clone)]
+struct Stop {
+    /// Cancelled first; closes the connections of clients.
+    draining: CancellationToken,
+    /// Stops the node and its server for peers.
+    shutdown: CancellationToken,
+    log: Log,
+    /// Set last, to the earliest start of the next process.
+    restart: Arc<OnceLock<Duration>>,
 }
 
 impl Machine {
@@ -75,6 +93,7 @@ impl Machine {
             process,
             paused_until,
             slow_until,
+            stalled_until: Duration::ZERO,
             fsyncs_left: None,
         }
     }
@@ -89,6 +108,12 @@ impl Machine {
         let Some(process) = &self.process else { return false };
         process.scheduler.set_boot_time();
         self.node().is_some_and(Node::has_lease)
+    }
+
+    /// Returns the token that closes the connections of clients; `None` if no process accepts any.
+    pub(crate) fn listener(&self) -> Option<CancellationToken> {
+        let draining = &self.process.as_ref()?.stop.draining;
+        (!draining.is_cancelled()).then(|| draining.clone())
     }
 
     /// Starts a task in the process, if its node has started.
@@ -109,8 +134,13 @@ impl Machine {
         let Some(process) = &mut self.process else {
             return if self.is_damaged { self.replace_damaged_disk() } else { self.process = Some(self.boot()) };
         };
+        if let Some(restart) = process.stop.restart.get().copied() {
+            count("orderly stops");
+            self.crash(Unsynced::Kept);
+            return self.pause(restart);
+        }
         let write_time = Duration::from_millis(if now() < self.slow_until { 300 } else { 4 });
-        if once_in(write_time) {
+        if now() >= self.stalled_until && once_in(write_time) {
             process.writer.step();
         }
         if process.has_log_failed.load(Ordering::Relaxed) {
@@ -134,6 +164,27 @@ impl Machine {
     /// Lets nothing run, at least until then. The clocks go on.
     pub(crate) fn pause(&mut self, until: Duration) {
         self.paused_until = self.paused_until.max(until);
+    }
+
+    /// Stops the node in the order in which a broker does, if it has started. No process starts before `until`.
+    pub(crate) fn stop(&self, until: Duration) {
+        let Some(stop) = self.process.as_ref().map(|process| process.stop.clone()) else { return };
+        self.spawn(|(node, membership)| async move {
+            if stop.draining.is_cancelled() {
+                return;
+            }
+            stop.draining.cancel();
+            if tokio::time::timeout(HANDOVER, node.transfer_leaders()).await.is_err() {
+                info!("leaderships not transferred in time");
+            }
+            stop.shutdown.cancel();
+            node.stop().await;
+            stop.log.close();
+            // A broker waits for the thread of the log here.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            membership.identity().release();
+            stop.restart.set(until).unwrap();
+        });
     }
 
     /// Ends the process, in the middle of a write if it has something to write.
@@ -229,9 +280,11 @@ impl Machine {
         let identity = Identity::new(claimed.unwrap(), log.clone(), Ordinal::new(self.ordinal.try_into().unwrap()));
         info!(node = %identity.node(), "process started");
         let (scheduler, started) = (Scheduler::new(), Arc::default());
-        let options = self.start_options(identity.clone(), log);
+        let options = self.start_options(identity.clone(), log.clone());
+        let (draining, shutdown) = (CancellationToken::new(), options.shutdown.clone());
+        let stop = Stop { draining, shutdown, log, restart: Arc::default() };
         scheduler.spawn(serve(options, self.network.clone(), self.ordinal, Arc::clone(&started)));
-        Process { scheduler, writer, identity, started, has_log_failed }
+        Process { scheduler, writer, identity, started, has_log_failed, stop }
     }
 
     fn start_options(&self, identity: Arc<Identity>, log: Log) -> StartOptions {
@@ -267,11 +320,12 @@ impl Machine {
 
 /// Starts a node and serves its peers.
 async fn serve(options: StartOptions, network: Network, ordinal: usize, started: Arc<OnceLock<Started>>) {
+    let shutdown = options.shutdown.clone();
     let (node, membership) = start(options).await.unwrap();
     let routes =
         peer_services(&node, membership.clone()).into_axum_router().layer(middleware::from_fn(count_snapshots));
     started.set((node, membership)).unwrap();
-    serve_streams(network.listen(ordinal), Role::Broker, routes.into(), CancellationToken::new()).await.unwrap();
+    serve_streams(network.listen(ordinal), Role::Broker, routes.into(), shutdown).await.unwrap();
 }
 
 async fn count_snapshots(request: Request, next: Next) -> Response {

@@ -22,6 +22,7 @@ mod history;
 mod machine;
 mod network;
 mod scheduler;
+mod schedules;
 mod world;
 
 use std::collections::BTreeMap;
@@ -135,9 +136,17 @@ fn the_promises_hold_under_faults() {
             "disks rolled back",
             "flipped bits",
             "spread leaders",
+            "orderly stops",
             files::INTERRUPTED,
+            schedules::GAPS,
         ];
-        let checks = ["owed messages", "owed wills", "repeated deliveries", "retained copies"];
+        let checks = [
+            "owed messages",
+            "owed wills",
+            "wills owed to transient sessions",
+            "repeated deliveries",
+            "retained copies",
+        ];
         for name in faults.into_iter().chain(checks) {
             assert!(total.contains_key(name), "the seeds had no {name}");
         }

@@ -12,11 +12,13 @@ use covey_node::Node;
 use covey_types::GroupId;
 
 use crate::client::{Client, PUBLISHERS, Pace, Role};
-use crate::history::count;
+use crate::history::{Event, count, record};
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::scheduler::{now, tick};
 
+/// Number of shards.
+pub(crate) const SHARDS: u16 = 3;
 /// Time in which a cluster without faults has to reach what is awaited.
 const LIMIT: Duration = Duration::from_mins(1);
 /// Time without a packet for any client after which nothing more is expected.
@@ -28,7 +30,7 @@ pub(crate) struct World {
     /// By ordinal.
     pub(crate) machines: Vec<Machine>,
     pub(crate) network: Network,
-    clients: Vec<Client>,
+    pub(crate) clients: Vec<Client>,
     pub(crate) pace: Pace,
     /// Highest term in which each group was seen with a leader.
     terms: BTreeMap<GroupId, u64>,
@@ -37,14 +39,17 @@ pub(crate) struct World {
 impl World {
     /// Returns a formed cluster with the default timing, whose clients are at work.
     pub(crate) fn new(nodes: usize, root: &Path) -> Self {
-        let yaml = format!("cluster: {{name: simulation, uid: simulation, replicas: {nodes}, shards: 3}}");
+        let yaml = format!("cluster: {{name: simulation, uid: simulation, replicas: {nodes}, shards: {SHARDS}}}");
         let (config, network) = (Arc::new(Config::parse(&yaml).unwrap()), Network::default());
         let machines = (0..nodes).map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), root)).collect();
         let mut world = Self { machines, network, clients: Vec::new(), pace: Pace::Finish, terms: BTreeMap::new() };
         world.form();
         let roles = [[Role::Publisher; PUBLISHERS].as_slice(), &[Role::Subscriber; 4], &[Role::Visitor; 2]].concat();
         world.clients.push(Client::new(roles.len(), Role::Watcher, QoS::ExactlyOnce));
-        world.run_until("the wills are watched", |world| world.clients[0].is_idle());
+        for number in 1..=nodes {
+            world.clients.push(Client::new(roles.len() + number, Role::TransientWatcher, QoS::ExactlyOnce));
+        }
+        world.calm_down();
         for (number, role) in roles.into_iter().enumerate() {
             world.clients.push(Client::new(number, role, [QoS::AtLeastOnce, QoS::ExactlyOnce][number % 2]));
         }
@@ -69,11 +74,23 @@ impl World {
         self.run_until("the cluster is formed", Self::is_whole);
     }
 
-    /// Lets the clients complete their operations, and then one of them read the retained messages.
-    pub(crate) fn finish(&mut self) {
+    /// Runs until the cluster is whole and the clients have completed their operations. They begin no more.
+    pub(crate) fn calm_down(&mut self) {
         self.pace = Pace::Finish;
         self.run_until("the cluster is whole again", Self::is_whole);
+        self.run_until("the cluster is at rest", |world| world.is_whole() && world.clients.iter().all(Client::is_idle));
+    }
+
+    /// Calms down, and then runs until no more messages arrive.
+    pub(crate) fn settle(&mut self) {
+        self.calm_down();
         self.run_until_silent();
+        record(Event::Settled);
+    }
+
+    /// Lets the clients complete their operations, and then one of them read the retained messages.
+    pub(crate) fn finish(&mut self) {
+        self.settle();
         self.clients.push(Client::new(self.clients.len(), Role::Reader, QoS::AtLeastOnce));
         self.run_until_silent();
     }
@@ -92,7 +109,8 @@ impl World {
         self.run_until("all clients have their answers", |world| world.clients.iter().all(is_done));
     }
 
-    fn nodes(&self) -> impl Iterator<Item = &Node> {
+    /// Returns the nodes that have started, by ordinal.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.machines.iter().filter_map(Machine::node)
     }
 

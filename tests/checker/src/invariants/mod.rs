@@ -8,6 +8,7 @@ mod order;
 mod retained;
 mod session_kept;
 mod silent;
+mod transient_wills;
 mod wills;
 
 use std::collections::BTreeMap;
@@ -26,8 +27,8 @@ pub type Counts = BTreeMap<&'static str, u64>;
 pub struct Report {
     /// A line for each violated invariant: its name, a colon, and its first violation.
     pub violations: Vec<String>,
-    /// The cases that were judged: "owed messages", "owed wills", "repeated deliveries" and "retained copies". With them a
-    /// test shows that its history could have failed.
+    /// The cases that were judged: "owed messages", "owed wills", "wills owed to transient sessions", "repeated deliveries"
+    /// and "retained copies". With them a test shows that its history could have failed.
     pub judged: Counts,
 }
 
@@ -43,6 +44,7 @@ pub fn check(events: &[Event], lease: Duration) -> Report {
         ("retained", retained::check(events, &mut judged)),
         ("session_kept", session_kept::check(events)),
         ("silent", silent::check(events, lease)),
+        ("transient_wills", transient_wills::check(events, &mut judged)),
         ("wills", wills::check(events, &mut judged)),
     ];
     let violations = verdicts.into_iter().filter_map(|(name, verdict)| Some(format!("{name}: {}", verdict.err()?)));

@@ -1,0 +1,87 @@
+//! Schedules that random faults hardly ever produce. Each begins in a cluster at rest, before the random faults.
+
+use std::time::Duration;
+
+use covey_node::Node;
+use covey_types::GroupId;
+
+use crate::client::{Pace, Role};
+use crate::history::count;
+use crate::scheduler::now;
+use crate::world::World;
+
+/// Name of the count of entries that a shard has appended although the entry before them, with an Enqueue, was refused.
+pub(crate) const GAPS: &str = "gaps between enqueues";
+/// A topic whose messages have QoS 1 and are not retained, so that none waits for the one before it.
+const TOPIC: &str = "0/1";
+
+/// Puts an Enqueue into the log of a shard without the one before it.
+///
+/// All disks stall while three messages are published. The entry of the first stays in flight. openraft refuses that of the second,
+/// because no majority has answered for an election timeout. The third waits, since two entries are in flight. The leader takes
+/// results in order: when the disks go on, it proposes the third entry before it sees the refusal.
+pub(crate) fn skip_an_enqueue(world: &mut World) {
+    world.calm_down();
+    for client in world.clients.iter_mut().filter(|client| client.role == Role::Subscriber) {
+        client.subscribe(TOPIC);
+    }
+    world.calm_down();
+    // An entry with acknowledgements would be a second one in flight.
+    world.run_for(Duration::from_millis(500));
+    let pauses = [800, 100, 100].map(Duration::from_millis);
+    let until = now() + pauses.iter().sum::<Duration>();
+    world.machines.iter_mut().for_each(|machine| machine.stalled_until = until);
+    for pause in pauses {
+        world.clients.iter_mut().for_each(|client| client.prompt(TOPIC));
+        world.run_for(pause);
+    }
+    let mut stalled: Vec<(usize, GroupId, u64)> = Vec::new();
+    for (ordinal, node) in world.nodes().enumerate() {
+        for group in node.groups_led().filter(|group| group.as_shard().is_some()) {
+            let status = node.group_status(group);
+            stalled.extend((status.last == status.applied + 1).then_some((ordinal, group, status.last)));
+        }
+    }
+    // After a refusal the leader pauses for 100 ms, so an entry within this time has no repetitions.
+    world.run_for(Duration::from_millis(60));
+    for (ordinal, group, last) in stalled {
+        if world.machines[ordinal].node().unwrap().group_status(group).last > last {
+            count(GAPS);
+        }
+    }
+    // The messages are owed only if they are acknowledged before an UNSUBSCRIBE.
+    world.calm_down();
+    world.pace = Pace::Calm;
+}
+
+/// Ends the epoch of a shard's leader while other nodes have not confirmed a will that it has sent them.
+///
+/// This needs five nodes. Two voters of the shard are cut off together: they commit but get no lease, so neither takes the shard
+/// over and publishes the will again. The other three keep their epochs and their transient sessions.
+pub(crate) fn end_an_epoch_during_a_will(world: &mut World) {
+    world.calm_down();
+    let loner = world.clients.iter().position(|client| client.role == Role::Loner).unwrap();
+    let group = GroupId::shard(world.clients[loner].shard());
+    let nodes: Vec<&Node> = world.nodes().collect();
+    let leader = nodes.iter().position(|node| node.leads(group)).unwrap();
+    let mut voters = nodes[leader].group_status(group).voters;
+    voters.remove(&nodes[leader].id());
+    let follower = nodes.iter().position(|node| voters.contains_key(&node.id())).unwrap();
+    let others: Vec<usize> = (0..nodes.len()).filter(|node| ![leader, follower].contains(node)).collect();
+    // Longer than a lease and `closeClientsAfter`.
+    let until = now() + Duration::from_secs(10);
+    for other in &others {
+        world.network.cut((leader, *other), until);
+    }
+    // The end of the connection still reaches the leader from any node.
+    world.clients[loner].leave(false);
+    world.run_for(Duration::from_millis(200));
+    for other in others {
+        for link in [(other, leader), (other, follower), (follower, other)] {
+            world.network.cut(link, until);
+        }
+    }
+    world.run_for(until.saturating_sub(now()));
+    world.settle();
+    world.pace = Pace::Calm;
+}
