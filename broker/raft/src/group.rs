@@ -20,7 +20,8 @@ use super::leadership::Watcher;
 use super::log_store::LogStore;
 use super::network::client::Factory;
 use super::network::rate::Rate;
-use super::raft::{Answer, Command, Raft, Written};
+use super::proposals::{self, PipelineState, Proposal};
+use super::raft::Raft;
 use super::retention::Marks;
 use super::state_store::GroupStore;
 use super::types::{Fatal, Leadership, ProposeError, ReadError, Response, StartError, StateMachine};
@@ -54,12 +55,6 @@ pub(super) struct Group {
     serves_reads: bool,
     /// Queue of the task that proposes commands, in the order of submission.
     proposals: mpsc::UnboundedSender<Proposal>,
-}
-
-/// A command and the receiver of its result.
-struct Proposal {
-    command: Bytes,
-    answer: oneshot::Sender<Written>,
 }
 
 /// What the groups of a node are started with.
@@ -153,7 +148,7 @@ impl Group {
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         // Both may end before the node stops, together with their engine.
         let (supervisor, never) = (&parts.supervisor, CancellationToken::new());
-        let propose = propose_in_order(raft.clone(), queue);
+        let propose = proposals::run(raft.clone(), queue);
         parts.tracker.spawn(supervisor.clone().ending("proposals", never.clone(), propose));
         let election_max = Duration::from_millis(parts.config.election_timeout_max);
         let watcher = Watcher {
@@ -174,9 +169,10 @@ impl Group {
     pub(super) fn propose(
         &self,
         command: Bytes,
+        pipeline: Option<Arc<PipelineState>>,
     ) -> impl Future<Output = Result<Response, ProposeError>> + Send + 'static + use<> {
         let (answer, receiver) = oneshot::channel();
-        let taken = self.proposals.send(Proposal { command, answer }).is_ok();
+        let taken = self.proposals.send(Proposal { command, pipeline, answer }).is_ok();
         async move {
             if !taken {
                 return Err(ProposeError::Stopped);
@@ -225,14 +221,4 @@ pub(super) fn chain(error: &dyn std::error::Error) -> String {
         source = error.source();
     }
     text
-}
-
-/// Proposes commands one after the other.
-async fn propose_in_order(raft: Raft, mut queue: mpsc::UnboundedReceiver<Proposal>) {
-    while let Some(Proposal { command, answer }) = queue.recv().await {
-        if raft.write(Command(command)).responder(Answer(answer)).await.is_err() {
-            // Queued commands were never submitted, but for their callers their fate is unknown.
-            return;
-        }
-    }
 }

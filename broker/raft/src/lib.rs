@@ -24,6 +24,7 @@ mod leadership;
 mod log_store;
 mod membership;
 mod network;
+mod proposals;
 mod raft;
 mod recovery;
 mod retention;
@@ -58,10 +59,12 @@ use tokio_util::task::TaskTracker;
 use group::{Group, GroupParts, NodeContext};
 use log_store::LogStore;
 use network::rate::Rate;
+use proposals::PipelineState;
 use retention::Volume;
 use state_store::StateStore;
 
 pub use network::MAX_MESSAGE;
+pub use proposals::Pipeline;
 pub use recovery::take_over;
 pub use rows::Rows;
 pub use state_store::RowReader;
@@ -250,7 +253,8 @@ impl RaftGroups {
     }
 
     /// Proposes a command to the group on this node. Commands are submitted at the time of the call, in the order of
-    /// calls; dropping the future does not withdraw the command.
+    /// calls; dropping the future does not withdraw the command. A command may be committed although an earlier one has
+    /// failed; a [`Pipeline`] prevents that.
     ///
     /// # Errors
     /// Resolves to [`ProposeError`] if this node does not lead, or the fate of the command is unknown.
@@ -259,7 +263,17 @@ impl RaftGroups {
         group: GroupId,
         command: Bytes,
     ) -> impl Future<Output = Result<Response, ProposeError>> + Send + 'static + use<> {
-        let proposal = self.group(group).map(|group| group.propose(command));
+        self.submit(group, command, None)
+    }
+
+    /// Queues a command at once, alone or as part of a pipeline.
+    fn submit(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        pipeline: Option<Arc<PipelineState>>,
+    ) -> impl Future<Output = Result<Response, ProposeError>> + Send + 'static + use<> {
+        let proposal = self.group(group).map(|group| group.propose(command, pipeline));
         async move {
             match proposal {
                 Some(proposal) => proposal.await,

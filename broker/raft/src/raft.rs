@@ -11,7 +11,6 @@ use openraft::raft::responder::Responder;
 use openraft::raft::{AppendEntriesRequest, ClientWriteResult};
 use openraft::{EntryPayload, OptionalSend, RaftTypeConfig, type_config::alias};
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
 use super::types::Member;
 
@@ -62,12 +61,19 @@ impl fmt::Display for Command {
     }
 }
 
-/// Sends the result of a command to its proposer. It is dropped if the proposer no longer waits.
-pub(super) struct Answer<T>(pub(super) oneshot::Sender<T>);
+/// Receives the result of a command.
+pub(super) struct Answer<T>(Box<dyn FnOnce(T) + Send + Sync>);
+
+impl<T> Answer<T> {
+    /// Returns an answer that calls `receive` in a task of the engine.
+    pub(super) fn new(receive: impl FnOnce(T) + Send + Sync + 'static) -> Self {
+        Self(Box::new(receive))
+    }
+}
 
 impl<T: Send + 'static> Responder<Types, T> for Answer<T> {
     fn on_complete(self, result: T) {
-        drop(self.0.send(result));
+        (self.0)(result);
     }
 }
 

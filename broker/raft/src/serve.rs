@@ -111,7 +111,7 @@ impl RaftGroups {
             let mut next = group.leadership.borrow().leader;
             while let Some(leader) = next.filter(|leader| asked.insert(*leader)) {
                 let result = if leader == self.node() {
-                    group.propose(command.clone()).await
+                    group.propose(command.clone(), None).await
                 } else {
                     let Some(mut peer) = self.leader_client(&group, leader).await else { break };
                     let request = proto::ProposeRequest { group: u32::from(id.get()), command: command.clone() };

@@ -89,7 +89,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if seed % 8 == 6 && nodes == 3 {
         unbalance(&mut world);
     }
-    schedules::skip_an_enqueue(&mut world);
+    schedules::refuse_an_entry(&mut world);
     if nodes == 5 {
         schedules::end_an_epoch_during_a_will(&mut world);
     }

@@ -138,7 +138,7 @@ fn the_promises_hold_under_faults() {
             "spread leaders",
             "orderly stops",
             files::INTERRUPTED,
-            schedules::GAPS,
+            schedules::REFUSALS,
         ];
         let checks = [
             "owed messages",

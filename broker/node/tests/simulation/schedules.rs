@@ -10,17 +10,18 @@ use crate::history::count;
 use crate::scheduler::now;
 use crate::world::World;
 
-/// Name of the count of entries that a shard has appended although the entry before them, with an Enqueue, was refused.
-pub(crate) const GAPS: &str = "gaps between enqueues";
+/// Name of the count of shards with subscribers that have appended one entry during the stall, and none right after it.
+pub(crate) const REFUSALS: &str = "pipelines ended by a refusal";
 /// A topic whose messages have QoS 1 and are not retained, so that none waits for the one before it.
 const TOPIC: &str = "0/1";
 
-/// Puts an Enqueue into the log of a shard without the one before it.
+/// Lets the leader of a shard propose an Enqueue after openraft has refused the one before it.
 ///
 /// All disks stall while three messages are published. The entry of the first stays in flight. openraft refuses that of the second,
 /// because no majority has answered for an election timeout. The third waits, since two entries are in flight. The leader takes
-/// results in order: when the disks go on, it proposes the third entry before it sees the refusal.
-pub(crate) fn skip_an_enqueue(world: &mut World) {
+/// results in order: when the disks go on, it proposes the third entry before it sees the refusal. Its pipeline must refuse
+/// that entry too.
+pub(crate) fn refuse_an_entry(world: &mut World) {
     world.calm_down();
     for client in world.clients.iter_mut().filter(|client| client.role == Role::Subscriber) {
         client.subscribe(TOPIC);
@@ -35,9 +36,11 @@ pub(crate) fn skip_an_enqueue(world: &mut World) {
         world.clients.iter_mut().for_each(|client| client.prompt(TOPIC));
         world.run_for(pause);
     }
+    let subscribers = world.clients.iter().filter(|client| client.role == Role::Subscriber);
+    let groups: Vec<GroupId> = subscribers.map(|client| GroupId::shard(client.shard())).collect();
     let mut stalled: Vec<(usize, GroupId, u64)> = Vec::new();
     for (ordinal, node) in world.nodes().enumerate() {
-        for group in node.groups_led().filter(|group| group.as_shard().is_some()) {
+        for group in node.groups_led().filter(|group| groups.contains(group)) {
             let status = node.group_status(group);
             stalled.extend((status.last == status.applied + 1).then_some((ordinal, group, status.last)));
         }
@@ -45,8 +48,8 @@ pub(crate) fn skip_an_enqueue(world: &mut World) {
     // After a refusal the leader pauses for 100 ms, so an entry within this time has no repetitions.
     world.run_for(Duration::from_millis(60));
     for (ordinal, group, last) in stalled {
-        if world.machines[ordinal].node().unwrap().group_status(group).last > last {
-            count(GAPS);
+        if world.machines[ordinal].node().unwrap().group_status(group).last == last {
+            count(REFUSALS);
         }
     }
     // The messages are owed only if they are acknowledged before an UNSUBSCRIBE.

@@ -201,6 +201,36 @@ async fn a_lone_leader_confirms_nothing_and_acknowledges_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_pipeline_commits_nothing_after_a_refusal_or_in_another_term() {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    let leader = cluster.leader(GROUP).await;
+    let raft = cluster.cluster(leader);
+    let term = raft.leadership(GROUP).borrow().term;
+    let pipeline = raft.pipeline(GROUP, term);
+    // The leader keeps its term: the only other voter lacks the entries that follow, so it wins no election.
+    cluster.stop(1 + leader % 3).await;
+    cluster.net.cut(leader);
+    let refused = async {
+        for sequence in 1..u32::MAX {
+            let answer = timeout(Duration::from_millis(100), pipeline.propose(command(1, sequence, 0))).await;
+            if matches!(answer, Ok(Err(_))) {
+                break;
+            }
+        }
+    };
+    timeout(PATIENCE, refused).await.expect("a leader without a majority refused nothing");
+    cluster.net.heal();
+    cluster.write(GROUP, command(2, 1, 0)).await;
+    for (name, pipeline) in [("after a refusal", pipeline), ("in another term", raft.pipeline(GROUP, term - 1))] {
+        let answer = timeout(PATIENCE, pipeline.propose(command(3, 1, 0))).await.unwrap();
+        assert!(matches!(answer, Err(ProposeError::NotLeader(_))), "{name}: {answer:?}");
+    }
+    let entries = cluster.converged(GROUP).await;
+    assert!(entries.iter().all(|(_, entry)| parse(entry).0 != 3), "{entries:?}");
+    cluster.assert_no_fatal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_machine_that_panics_ends_the_process_of_its_node() {
     ends_the_process(POISON, "panicked").await;
 }

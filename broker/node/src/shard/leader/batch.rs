@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use covey_core::shard::{Entry, Operation, Outcome, QueueLimits};
-use covey_raft::RaftGroups;
-use covey_types::{GroupId, OwnerEpoch};
+use covey_raft::Pipeline;
+use covey_types::OwnerEpoch;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use tokio::time::Instant;
@@ -128,7 +128,7 @@ impl Batch {
     }
 
     /// Proposes entries from the queue, as far as the pipeline allows.
-    pub(super) fn propose(&mut self, raft: &RaftGroups, group: GroupId) {
+    pub(super) fn propose(&mut self, pipeline: &Pipeline) {
         while self.is_due {
             if self.in_flight.len() >= if self.is_full() { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM } {
                 return;
@@ -136,7 +136,7 @@ impl Batch {
             let (operations, waiters) = self.take_entry();
             let entry = Entry { time: self.time(), operations }.encode();
             self.proposed.push_back(Instant::now());
-            let proposed = raft.propose(group, entry);
+            let proposed = pipeline.propose(entry);
             self.in_flight.push_back(Box::pin(async move {
                 let response = proposed.await.ok()?;
                 let outcomes: Vec<Outcome> = postcard::from_bytes(&response.bytes).ok()?;

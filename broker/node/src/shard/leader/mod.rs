@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use covey_core::shard::{Effect, Operation, Slot};
 use covey_mqtt::budget::Budget;
-use covey_raft::{Leadership, RaftGroups};
+use covey_raft::{Leadership, Pipeline, RaftGroups};
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -95,8 +95,8 @@ pub(crate) struct Leader {
 struct Term {
     /// Raft term.
     number: u64,
-    /// Group of the shard.
-    group: GroupId,
+    /// Commits the entries of `batch`, none without those before it.
+    pipeline: Pipeline,
     /// Format level that the shard has, or that this term has proposed.
     format_level: u32,
     /// Limits of the memory that the shard takes.
@@ -216,7 +216,7 @@ impl Leader {
         }
         self.update_level(term);
         self.update_limits(term);
-        term.batch.propose(&self.raft, term.group);
+        term.batch.propose(&term.pipeline);
     }
 
     fn resume_deliveries(&self, term: &mut Term) {
@@ -272,7 +272,7 @@ impl Leader {
         let state = self.replica.state.lock();
         Term {
             number: leadership.term,
-            group,
+            pipeline: self.raft.pipeline(group, leadership.term),
             format_level: state.format_level(),
             limits: Limits::of(&state, held),
             bodies: self.bodies.clone(),
