@@ -1,6 +1,7 @@
 //! Publishing: from a message of a client, or a will, to the shards, peers and local sessions that it matches.
 
 pub(crate) mod message;
+mod read_index;
 mod retained;
 mod route;
 mod will;

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::message::{split_publisher, with_publisher};
+use super::read_index;
 use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
 use crate::state::RetainedReplica;
@@ -29,8 +30,6 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a batch is proposed again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Pause before another attempt to read.
-const READ_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Time between two looks for expired messages.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -183,13 +182,11 @@ impl RetainedMessages {
 
     /// Returns a log index that is not below any write which was answered before the call, once it is applied here.
     async fn read_index(&self) -> u64 {
-        loop {
-            if let Ok(index) = self.raft.read_index_at_leader(GroupId::RETAINED).await {
-                self.raft.await_applied(GroupId::RETAINED, index).await;
-                return index;
-            }
-            tokio::time::sleep(READ_RETRY_DELAY).await;
-        }
+        read_index::applied(
+            || async { self.raft.read_index_at_leader(GroupId::RETAINED).await.ok() },
+            |index| self.raft.await_applied(GroupId::RETAINED, index),
+        )
+        .await
     }
 
     /// Returns the number of retained messages and the bytes that they are charged.
