@@ -83,6 +83,8 @@ pub(crate) struct Client {
     pub(crate) role: Role,
     /// Of its publishes and subscriptions.
     qos: QoS,
+    /// Delay of its wills.
+    pub(crate) will_delay: Duration,
     connection: Option<Connection>,
     /// `None` until the connection has its CONNACK.
     session: Option<SessionId>,
@@ -111,6 +113,7 @@ impl Client {
             number,
             role,
             qos,
+            will_delay: Duration::ZERO,
             connection: None,
             session: None,
             abandoned: Vec::new(),
@@ -242,7 +245,7 @@ impl Client {
             expiry: if self.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
             receive_maximum: if self.is_durable() { rand::random_range(2..20) } else { u16::MAX },
             will,
-            will_delay: Duration::ZERO,
+            will_delay: self.will_delay,
             access_revision: Some(1),
         };
         let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);

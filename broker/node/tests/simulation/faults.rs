@@ -93,6 +93,9 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if nodes == 5 {
         schedules::end_an_epoch_during_a_will(&mut world);
     }
+    if seed % 4 == 2 && nodes == 3 {
+        schedules::outwait_an_entry(&mut world);
+    }
     if seed % 4 == 1 {
         roll_back(&mut world, plan.random_range(0..nodes));
     }

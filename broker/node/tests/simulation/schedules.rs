@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use covey_codec::QoS;
 use covey_node::Node;
 use covey_types::GroupId;
 
-use crate::client::{Pace, Role};
+use crate::client::{Client, Pace, Role};
 use crate::history::count;
 use crate::scheduler::now;
 use crate::world::World;
@@ -85,6 +86,29 @@ pub(crate) fn end_an_epoch_during_a_will(world: &mut World) {
         }
     }
     world.run_for(until.saturating_sub(now()));
+    world.settle();
+    world.pace = Pace::Calm;
+}
+
+/// Lets a shard's leader give up on an entry and begin again in the same Raft term, and demands that the shard's clock keeps up.
+///
+/// The entry ends a connection with a delayed will, after the shard was idle. Only one follower's disk works, so a majority
+/// answers but nothing is committed. A leader that began with the time from before that entry would be late by the idle time.
+pub(crate) fn outwait_an_entry(world: &mut World) {
+    let mut late = Client::new(world.clients.len(), Role::Loner, QoS::AtLeastOnce);
+    late.will_delay = Duration::from_secs(1);
+    let group = GroupId::shard(late.shard());
+    world.clients.push(late);
+    world.calm_down();
+    world.run_for(Duration::from_secs(20));
+    let follower = world.nodes().position(|node| !node.leads(group)).unwrap();
+    let stall = Duration::from_secs(12);
+    for (_, machine) in world.machines.iter_mut().enumerate().filter(|(ordinal, _)| *ordinal != follower) {
+        machine.stalled_until = now() + stall;
+    }
+    world.clients.pop().unwrap().leave(false);
+    // The 4 s suffice for an election and the delay, but not for the idle time. Then `transient_wills` demands the will.
+    world.run_for(stall + Duration::from_secs(4));
     world.settle();
     world.pace = Pace::Calm;
 }

@@ -172,6 +172,13 @@ impl Batch {
         }
     }
 
+    /// Waits until no entry is in flight, and drops the results.
+    pub(super) async fn drain(&mut self) {
+        while self.oldest().is_some() {
+            self.next().await;
+        }
+    }
+
     /// Returns how long the oldest entry in flight has been without a result; `None` if there is none.
     pub(super) fn oldest(&self) -> Option<Duration> {
         self.proposed.front().map(Instant::elapsed)

@@ -139,6 +139,28 @@ struct LinkState {
     qos0_window: Budget,
 }
 
+/// The entries that an ended [`Term`] has left in flight.
+///
+/// A term begins with the applied state, and with its time. Raft applies all earlier entries before a new Raft term is ours, but
+/// within the same one the leader has to wait for them itself.
+struct Former {
+    /// Raft term.
+    number: u64,
+    /// Has the entries.
+    batch: Batch,
+}
+
+impl Former {
+    /// Waits until each entry is applied or has failed, and then sets `former` to `None`. Pending if that is `None` already.
+    async fn finish(former: &mut Option<Self>) {
+        match former {
+            Some(former) => former.batch.drain().await,
+            None => std::future::pending().await,
+        }
+        *former = None;
+    }
+}
+
 impl Leader {
     /// Leads whenever this node is the group's leader, until shutdown.
     pub(crate) async fn run(mut self) {
@@ -146,20 +168,23 @@ impl Leader {
         let mut changes = self.meta.changes();
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut term: Option<Term> = None;
+        let (mut term, mut former): (Option<Term>, Option<Former>) = (None, None);
         loop {
             let now = *leadership.borrow_and_update();
             if !term.as_ref().is_some_and(|term| now.ours && term.number == now.term) {
-                self.end(&mut term);
-                term = now.ours.then(|| self.begin(now));
+                former = self.end(&mut term).or(former).filter(|former| former.number == now.term);
+                term = (now.ours && former.is_none()).then(|| self.begin(now));
             }
             let Some(current) = &mut term else {
                 tokio::select! {
+                    // Links that were opened meanwhile are kept if the next term can begin.
+                    biased;
                     () = self.shutdown.cancelled() => return,
+                    () = Former::finish(&mut former) => {}
                     _ = leadership.changed() => {}
+                    _ = self.effects.recv() => {}
                     // Dropping the sender in `Opened` closes the link: the client looks for another leader.
                     _ = self.inbound.recv() => {}
-                    _ = self.effects.recv() => {}
                 }
                 continue;
             };
@@ -189,7 +214,7 @@ impl Leader {
             };
             if lost {
                 debug!(shard = self.shard.get(), "term ended; the links are closed");
-                self.end(&mut term);
+                former = self.end(&mut term);
                 tokio::select! {
                     () = self.shutdown.cancelled() => return,
                     () = tokio::time::sleep(REENTRY_DELAY) => continue,
@@ -258,11 +283,11 @@ impl Leader {
     }
 
     /// Ends the term. All links are closed, and clients look for the new leader.
-    fn end(&mut self, term: &mut Option<Term>) {
-        if let Some(term) = term.take() {
-            self.order = term.routes.order();
-            self.replica.set_led(false);
-        }
+    fn end(&mut self, term: &mut Option<Term>) -> Option<Former> {
+        let term = term.take()?;
+        self.order = term.routes.order();
+        self.replica.set_led(false);
+        Some(Former { number: term.number, batch: term.batch })
     }
 
     fn begin(&self, leadership: Leadership) -> Term {
