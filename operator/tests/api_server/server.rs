@@ -17,7 +17,8 @@ use super::rights::RELEASE_NAMESPACE;
 
 const TOKEN: &str = "admin-token-of-a-test";
 
-/// How many tests run beside each other. A test waits half of its time, and more of them would compete for the cores.
+/// How many tests of one process run beside each other. A test waits half of its time, and more of them would compete for
+/// the cores. nextest gives each test a process, and has the limits in `.config/nextest.toml`.
 const SIDE_BY_SIDE: u32 = 2;
 static TURNS: Semaphore = Semaphore::const_new(SIDE_BY_SIDE as usize);
 
@@ -200,6 +201,9 @@ fn api_server(binaries: &Path, folder: &Path, etcd_url: &str, port: u16) -> Chil
     let pair = rcgen::KeyPair::generate().unwrap();
     std::fs::write(&private, pair.serialize_pem()).unwrap();
     std::fs::write(&public, pair.public_key_pem()).unwrap();
+    // The API server would take most of a second to generate one with RSA keys.
+    let certificate = folder.join("server.crt");
+    std::fs::write(&certificate, rcgen::CertificateParams::default().self_signed(&pair).unwrap().pem()).unwrap();
     let tokens = folder.join("tokens.csv");
     std::fs::write(&tokens, format!("{TOKEN},admin,admin,\"system:masters\"\n")).unwrap();
     let policy = folder.join("audit.yaml");
@@ -208,7 +212,10 @@ fn api_server(binaries: &Path, folder: &Path, etcd_url: &str, port: u16) -> Chil
         .args(["--etcd-servers", etcd_url, "--bind-address", "127.0.0.1"])
         // Only announced, never bound or contacted; a loopback address is refused here.
         .args(["--advertise-address", "192.0.2.1", "--endpoint-reconciler-type", "none"])
-        .args(["--secure-port", &port.to_string(), "--cert-dir", &folder.join("certs").to_string_lossy()])
+        .args(["--secure-port", &port.to_string(), "--tls-cert-file", &certificate.to_string_lossy()])
+        .args(["--tls-private-key-file", &private.to_string_lossy()])
+        // Fewer garbage collections save a quarter of the processor time that the start takes.
+        .env("GOGC", "400")
         .args(["--service-account-issuer", "https://kubernetes.default.svc"])
         .args(["--service-account-key-file", &public.to_string_lossy()])
         .args(["--service-account-signing-key-file", &private.to_string_lossy()])

@@ -31,8 +31,8 @@ use crate::links::Links;
 
 const UID: &str = "test-uid";
 
-/// One cluster at a time: free ports are determined before they are used, and the load of several would cause
-/// timeouts.
+/// One cluster in a process: free ports are determined before they are used. nextest gives each test a process and a
+/// network of its own, and runs them side by side.
 static TURN: LazyLock<Arc<Mutex<()>>> = LazyLock::new(Arc::default);
 
 /// A cluster with its temporary directories and certificates.

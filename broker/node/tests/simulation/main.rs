@@ -104,15 +104,28 @@ fn simulate(seed: u64) {
     }
 }
 
+/// Parses a seed, or the first and the last one with a hyphen between them.
+fn parse_seeds(text: &str) -> Range<u64> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    first.parse().unwrap()..last.parse::<u64>().unwrap() + 1
+}
+
 #[test]
 fn the_promises_hold_under_faults() {
-    if let Some(seed) = variable("COVEY_SEED") {
-        return simulate(seed.parse().unwrap());
+    match variable("COVEY_SEED") {
+        Some(seed) => simulate(seed.parse().unwrap()),
+        None => run_seeds(variable("COVEY_SEEDS").map_or(SEEDS, |text| parse_seeds(&text))),
     }
-    let seeds = variable("COVEY_SEEDS").map_or(SEEDS, |text| {
-        let (first, last) = text.split_once('-').unwrap_or((&text, &text));
-        first.parse().unwrap()..last.parse::<u64>().unwrap() + 1
-    });
+}
+
+#[test]
+#[ignore = "needs COVEY_NEW_SEEDS, which tests/run derives from the code of the broker"]
+fn new_seeds_pass() {
+    run_seeds(parse_seeds(&variable("COVEY_NEW_SEEDS").expect("COVEY_NEW_SEEDS names the seeds")));
+}
+
+/// Runs each seed in a process of its own, and fails if one does.
+fn run_seeds(seeds: Range<u64>) {
     let (runner, mut total, mut failed) = (Runner::new(), Counts::new(), Vec::new());
     for seed in seeds.clone() {
         let Some((digest, counts)) = runner.run(seed) else {

@@ -45,8 +45,8 @@ fn quickstart() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/quickstart.yaml")
 }
 
-/// Directory for a test's manifests and data. Only one exists at a time, because clusters of parallel tests would slow
-/// each other down.
+/// Directory for a test's manifests and data. Only one exists in a process, because its tests share the ports.
+/// nextest gives each test a process and a network of its own, and runs them side by side.
 struct Folder {
     folder: TempDir,
     _alone: tokio::sync::MutexGuard<'static, ()>,
