@@ -175,6 +175,9 @@ impl Outgoing {
                 let frame = frame::encode(&ToTransient::Sync(id));
                 if state.link.as_ref().is_some_and(|link| link.send(frame).is_ok()) {
                     state.syncs.insert(id, done);
+                } else {
+                    // Otherwise it would live until after the wait for it, which would never end.
+                    drop(done);
                 }
             }
             if synced.await.is_ok() {

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
 
+use super::outgoing::Outgoing;
 use super::{Filters, FromTransient, Incoming, Numbered, PeerDialer, Peers, Stream, ToTransient};
 use crate::frame;
 use crate::publish::{allow_for_receipts, message};
@@ -121,6 +122,32 @@ async fn a_connack_does_not_wait_for_the_receipt_of_a_will_from_a_node_without_a
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(!waits(TOPIC));
     assert!(waits("other"), "that node has no subscriber of this topic");
+}
+
+/// A new lease waits for the sync, and so do all acknowledgements of the node.
+#[tokio::test(start_paused = true)]
+async fn a_sync_that_began_without_a_stream_goes_on_as_soon_as_there_is_one() {
+    let ((to, mut requests), (answers, from)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    let stream = Stream { to, from: UnboundedReceiverStream::new(from).map(Ok).boxed() };
+    let peer = Outgoing::new(NodeId::new(1), NodeId::new(2), Arc::default());
+    let mut synced = peer.sync().boxed();
+    assert!((&mut synced).now_or_never().is_none());
+
+    let (running, dialer) = (peer.clone(), Arc::new(Dialer(Mutex::new(Some(stream)))));
+    tokio::spawn(async move { running.run(NodeEpoch::new(1), dialer, PING).await });
+    tokio::spawn(async move {
+        while let Some(request) = requests.recv().await {
+            let answer = match frame::decode::<ToTransient>(&request).unwrap() {
+                ToTransient::Hello { epoch, .. } => {
+                    FromTransient::State { epoch: Some(epoch), change: 1, filters: Vec::new(), received: 0 }
+                }
+                ToTransient::Sync(id) => FromTransient::Synced(id),
+                _ => continue,
+            };
+            answers.send(frame::encode(&answer)).unwrap();
+        }
+    });
+    tokio::time::timeout(Duration::from_millis(100), synced).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
