@@ -1,7 +1,7 @@
 //! SUBSCRIBE and UNSUBSCRIBE (3.8 to 3.11), and subscriptions whose rules change.
 
 use covey_codec::packet::{
-    AckProperties, Connect, RetainHandling, Subscribe, SubscribeProperties, Subscription as Wanted,
+    AckProperties, Connect, Disconnect, RetainHandling, Subscribe, SubscribeProperties, Subscription as Wanted,
     SubscriptionOptions, UnsubAck,
 };
 use covey_codec::{Packet, QoS, ReasonCode};
@@ -38,6 +38,18 @@ async fn every_filter_gets_its_own_answer_in_order_3_8_4_6() {
         assert_eq!(subscribed(&bench), ["a", "$share/g/a", "b/#"]);
         assert!(bench.counts.has(Count::SubscribeDenied));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_in_one_write_with_a_disconnect_reach_the_session_before_its_end_3_10_4_1() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    bench.fake.set(|state| state.hold = true);
+    let disconnect = Packet::Disconnect(Disconnect::new(ReasonCode::NORMAL_DISCONNECTION));
+    client.send_all([unsubscribe(1, &["a"]), unsubscribe(2, &["b"]), disconnect]).await;
+    tokio::time::sleep(SECOND).await;
+    let calls = bench.fake.calls();
+    assert!(matches!(calls[..], [Call::Unsubscribe(_), Call::Unsubscribe(_), Call::End(_)]), "{calls:?}");
 }
 
 #[tokio::test(start_paused = true)]
