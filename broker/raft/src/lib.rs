@@ -332,8 +332,8 @@ impl RaftGroups {
     /// in one joint change, and removes all other nodes. Only on the leader; may be repeated until it succeeds.
     ///
     /// # Errors
-    /// Returns [`ChangeError`] if this node does not lead, another change runs, or a new voter did not catch up in
-    /// time.
+    /// Returns [`ChangeError`] if this node does not lead or stops leading, another change runs, or a new voter did not
+    /// catch up in time. A part of the change may be committed nevertheless.
     pub fn set_voters(
         &self,
         group: GroupId,

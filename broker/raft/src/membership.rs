@@ -50,9 +50,33 @@ impl Group {
         }
     }
 
-    /// Changes the members: adds learners, changes the voters in one joint change when they are close, then removes
-    /// all other nodes.
+    /// Changes the members, and gives up when this node does not lead.
+    ///
+    /// openraft answers a change only when its entry is applied or removed from this node's log. If the next leader removes this
+    /// node from the group, neither ever happens.
     pub(super) async fn set_voters(
+        &self,
+        voters: BTreeMap<NodeId, Member>,
+        learners: BTreeMap<NodeId, Member>,
+        catch_up: Duration,
+    ) -> Result<(), ChangeError> {
+        let mut leadership = self.leadership.clone();
+        let now = *leadership.borrow();
+        if !now.ours {
+            return Err(ChangeError::NotLeader(now.leader));
+        }
+        tokio::select! {
+            // A change that removes this node succeeds and ends the leadership.
+            biased;
+            changed = self.change_members(voters, learners, catch_up) => changed,
+            lost = leadership.wait_for(|now| !now.ours) => {
+                Err(lost.map_or(ChangeError::Stopped, |now| ChangeError::NotLeader(now.leader)))
+            }
+        }
+    }
+
+    /// Adds learners, changes the voters in one joint change when they are close, then removes all other nodes.
+    async fn change_members(
         &self,
         voters: BTreeMap<NodeId, Member>,
         learners: BTreeMap<NodeId, Member>,
@@ -60,9 +84,6 @@ impl Group {
     ) -> Result<(), ChangeError> {
         let wanted: BTreeMap<NodeId, Member> = voters.iter().chain(&learners).map(|(id, m)| (*id, *m)).collect();
         let status = self.status();
-        if !self.leadership.borrow().ours {
-            return Err(ChangeError::NotLeader(status.leader));
-        }
         let known: BTreeMap<NodeId, Member> =
             status.voters.iter().chain(&status.learners).map(|(id, m)| (*id, *m)).collect();
         for (id, member) in &wanted {

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::time::{sleep, timeout};
 
-use crate::harness::{GROUP, PATIENCE, POISON, TestCluster, UNREADABLE, command, eventually, parse, quiet};
+use crate::harness::{GROUP, PATIENCE, POISON, TestCluster, UNREADABLE, command, eventually, members, parse, quiet};
 use covey_contract::config::Raft as Timing;
-use covey_raft::{ProposeError, RaftGroups, Tuning};
+use covey_raft::{ChangeError, ProposeError, RaftGroups, Tuning};
 
 type Nodes = Arc<RwLock<BTreeMap<u64, RaftGroups>>>;
 
@@ -197,6 +197,19 @@ async fn a_lone_leader_confirms_nothing_and_acknowledges_nothing() {
     assert!(matches!(lost, Err(ProposeError::NotLeader(_) | ProposeError::Unknown)), "{lost:?}");
     let entries = cluster.converged(GROUP).await;
     assert_eq!(entries.len(), 2, "{entries:?}");
+    cluster.assert_no_fatal();
+}
+
+/// The cut stays, since a leader that its successor removes from the group never gets another entry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_change_of_members_ends_with_the_leadership() {
+    let cluster = TestCluster::formed(quiet()).await;
+    let old = cluster.leader(GROUP).await;
+    let raft = cluster.cluster(old);
+    cluster.net.cut(old);
+    let change = raft.set_voters(GROUP, members(&[(1, 0), (2, 1), (3, 2)]), members(&[(4, 3)]));
+    let answer = timeout(PATIENCE, change).await.expect("the former leader still waits for its change");
+    assert!(matches!(answer, Err(ChangeError::NotLeader(_))), "{answer:?}");
     cluster.assert_no_fatal();
 }
 
