@@ -25,7 +25,7 @@ use super::open::{Accepts, Connection, Parts};
 use super::owned::Owned;
 use super::quota::{Full, Seat};
 use super::wire::{Input, Output, Progress, progress};
-use super::{Context, Limits};
+use super::{Context, Drain, Limits};
 use crate::session::{ConnectRequest, Message, Sessions};
 
 /// Longest client id in bytes; the standard requires at least 23 ([MQTT-3.1.3-5]).
@@ -53,17 +53,11 @@ where
         client_max = connect.properties.maximum_packet_size;
         let mut output = Output::new(version, client_max);
         let handshake = Handshake { io, input: &mut input, output: &mut output, arrival };
-        tokio::select! {
-            done = admit(&mut connect, handshake, context) => {
-                // From here on the limits of an admitted client apply.
-                drop(room);
-                let done = done.inspect_err(|refusal| record(context.guard(), &connect, arrival, refusal));
-                done.map(|admitted| (admitted, output))
-            }
-            () = context.drain.turn() => {
-                Err(Refusal::answered(ReasonCode::ServerUnavailable, version, "node is stopping"))
-            }
-        }
+        let done = admit(&mut connect, handshake, context).await;
+        // From here on the limits of an admitted client apply.
+        drop(room);
+        let done = done.inspect_err(|refusal| record(context.guard(), &connect, arrival, refusal));
+        done.map(|admitted| (admitted, output))
     };
     match answer.await {
         Ok((admitted, output)) => open(admitted, input, output, context),
@@ -203,7 +197,8 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     tracing::Span::current().record("client_id", tracing::field::display(client_id.escape_debug()));
     // Subscribed before the rules are read, so that no change of them is missed.
     let revision = context.guard.revision();
-    let (principal, last_data) = handshake.authenticate(connect, &client_id, context).await?;
+    let (principal, last_data) =
+        unless_drained(handshake.authenticate(connect, &client_id, context), version, &context.drain).await?;
     let (slot, admitted_under) = (take_slot()?, *revision.borrow());
     let (will, seat) = check_user(connect, &*principal, &client_id, context)?;
     let (expiry, accepts) = (session_expiry(connect, assigned, limits), Accepts::of(connect));
@@ -251,6 +246,19 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         accepts,
     };
     Ok(Admitted { parts, connack })
+}
+
+/// Refuses the client if a drain sends it away before this step is done. A drain must not interrupt the opening of a session,
+/// which would then have a will but no connection to end it.
+async fn unless_drained<T>(
+    step: impl Future<Output = Result<T, Refusal>>,
+    version: ProtocolVersion,
+    drain: &Drain,
+) -> Result<T, Refusal> {
+    tokio::select! {
+        done = step => done,
+        () = drain.turn() => Err(Refusal::answered(ReasonCode::ServerUnavailable, version, "node is stopping")),
+    }
 }
 
 /// Checks that an authenticated client does not flap, may publish its will, and is within the rate and the quotas of its user.

@@ -7,7 +7,7 @@ use covey_codec::{Packet, QoS, ReasonCode};
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, connect, publish, text};
-use super::fake::Count;
+use super::fake::{Call, Count};
 use super::{BOTH, Bench, SECOND, V5, V311, serve};
 use crate::connection::{Closed, Rejected};
 use crate::session::Ended;
@@ -249,6 +249,20 @@ async fn a_drain_sends_clients_away_at_its_rate_with_0x8b() {
         assert!(*time >= due && *time <= due + SECOND / 10, "client {number} left at {time:?}");
     }
     assert_eq!(bench.counts.all().iter().filter(|count| **count == Count::Closed(Closed::Drain)).count(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_lets_a_session_open_and_then_ends_it() {
+    let bench = Bench::new();
+    bench.fake.set(|state| state.connect_time = SECOND / 4);
+    let drain = async {
+        sleep(SECOND / 10).await;
+        bench.drain.run(100, 60 * SECOND).await;
+    };
+    let leave = async { bench.connect(V5).await.expect_end(ReasonCode::ServerShuttingDown).await };
+    tokio::join!(drain, leave);
+    let calls = bench.fake.calls();
+    assert!(matches!(calls[..], [Call::End(_)]), "{calls:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
 use covey_contract::access::{CertificateName, OnDenial, Quotas};
@@ -43,6 +44,8 @@ pub(super) struct State {
     pub(super) held: Vec<Option<oneshot::Sender<()>>>,
     /// Reason code with which sessions are refused.
     pub(super) refuse: Option<ReasonCode>,
+    /// Time that `connect` takes.
+    pub(super) connect_time: Duration,
     /// Session Present of new sessions.
     pub(super) present: bool,
     /// Messages that a resumed session has missed.
@@ -75,6 +78,7 @@ impl Default for Fake {
             hold: false,
             held: Vec::new(),
             refuse: None,
+            connect_time: Duration::ZERO,
             present: false,
             missed: 0,
             filters: Vec::new(),
@@ -165,6 +169,10 @@ impl Sessions for Node {
     }
 
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<FakeSession>, ReasonCode> {
+        let time = self.0.set(|state| state.connect_time);
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
+        }
         let mut state = self.0.state.lock();
         state.requests.push(request);
         if let Some(code) = state.refuse {
