@@ -88,6 +88,8 @@ enum Next {
 const REFUSED: &str = "this node is not a member, or a later process of its disk has an epoch";
 /// Obstacle of a node that gets no answer from meta.
 const NO_LEADER: &str = "no leader of the meta group answers";
+/// Most unanswered renewals. It bounds those to a leader that does not answer.
+const MAX_RENEWALS: usize = 16;
 
 /// Returns the epoch in the answer to `NodeUp`, or why there is none.
 fn epoch_of(answer: &Result<Response, ProposeError>) -> Result<NodeEpoch, &'static str> {
@@ -158,7 +160,8 @@ impl<S: HolderContext> Holder<S> {
             tokio::select! {
                 () = self.shutdown.cancelled() => return true,
                 _ = tick.tick() => self.ask(epoch, &mut progress, &asking),
-                () = self.lease.nudge.notified() => self.ask(epoch, &mut progress, &asking),
+                // A nudge stays pending until there is room for its renewal.
+                () = self.lease.nudge.notified(), if asking.len() < MAX_RENEWALS => self.ask(epoch, &mut progress, &asking),
                 Ok(()) = applied.changed(), if asking.len() < 2 => self.on_applied(epoch, &mut progress, &asking),
                 Some(grant) = asking.next() => {
                     trace!(?grant, "renewal answered");
@@ -189,8 +192,7 @@ impl<S: HolderContext> Holder<S> {
 
     /// Sends a renewal, unless too many are unanswered.
     fn ask(&self, epoch: NodeEpoch, progress: &mut Progress, asking: &Asking) {
-        // Bounds the renewals to a leader that does not answer.
-        if asking.len() >= 16 {
+        if asking.len() >= MAX_RENEWALS {
             return;
         }
         progress.sequence += 1;
