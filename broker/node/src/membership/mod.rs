@@ -114,9 +114,21 @@ impl Membership {
             if self.node.has_wanted_members(group, &roster) {
                 continue;
             }
-            if let Err(error) = self.change_members(group, &roster).await {
+            // A change waits minutes for a new voter to catch up, which may be replaced or retire meanwhile.
+            let changed = tokio::select! {
+                changed = self.change_members(group, &roster) => changed,
+                () = self.until_outdated(&roster) => return,
+            };
+            if let Err(error) = changed {
                 warn!(%group, %error, "failed to change the group's members; retrying");
             }
+        }
+    }
+
+    /// Waits until the cluster has other members than these.
+    async fn until_outdated(&self, roster: &Roster) {
+        while self.node.roster() == *roster {
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 

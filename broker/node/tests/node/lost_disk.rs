@@ -9,6 +9,7 @@ use covey_types::{GroupId, Ordinal};
 use futures::future::join_all;
 
 use crate::client::Client;
+use crate::one_shard::{self, keep_clients};
 use crate::test_cluster::{TestCluster, filter, message, receive, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
@@ -195,4 +196,25 @@ async fn after_a_recovery_a_new_qos_2_publish_is_not_taken_for_a_repetition() {
     }
     worker.take_until(&cluster, "last").await;
     assert_eq!(worker.taken, ["before", "after", "last"]);
+}
+
+/// The leader would wait ten minutes for the second disk to catch up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_is_lost_before_it_has_caught_up_does_not_hold_up_the_next() {
+    let mut cluster = Box::pin(one_shard::cluster(keep_clients)).await;
+    cluster.stop(2).await;
+    cluster.lose_disk(2);
+    // Node 2 can ask to join, but gets no entry.
+    cluster.links().cut_calls(0, 2);
+    cluster.links().cut_calls(1, 2);
+    cluster.start(2).await;
+    let second = cluster.node(2).id();
+    let is_learner = |ordinal| cluster.node(ordinal).group_status(GroupId::META).learners.contains_key(&second);
+    until("the second disk is a learner", || is_learner(0) || is_learner(1)).await;
+    cluster.stop(2).await;
+    cluster.lose_disk(2);
+    cluster.links().heal();
+    cluster.start(2).await;
+    cluster.all_serve().await;
+    cluster.settled().await;
 }
