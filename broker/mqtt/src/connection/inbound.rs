@@ -38,7 +38,11 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             Packet::PubRel(ack) => self.on_pubrel(ack.packet_id)?,
             Packet::PubComp(ack) => completed.push(self.on_pubcomp(ack.packet_id)?),
             Packet::Subscribe(subscribe) => self.on_subscribe(&subscribe, size)?,
-            Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(&unsubscribe, size)?,
+            Packet::Unsubscribe(unsubscribe) => {
+                // A share gives the unacknowledged messages of a member that leaves to another member.
+                self.report_completed(completed);
+                self.on_unsubscribe(&unsubscribe, size)?;
+            }
             Packet::PingReq => self.push(&Packet::PingResp)?,
             Packet::Disconnect(disconnect) => return Err(self.on_disconnect(&disconnect)),
             Packet::Auth(auth) => self.on_auth(&auth)?,

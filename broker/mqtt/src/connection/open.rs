@@ -341,10 +341,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let mut completed = Vec::new();
         let has_more = self.handle_packets(&mut completed);
         // Also if the connection ends: a DISCONNECT may follow the last PUBACK at once.
-        if !completed.is_empty() {
-            self.session.acknowledge_all(&completed);
-        }
+        self.report_completed(&mut completed);
         has_more
+    }
+
+    /// Tells the session of the deliveries in `completed`, and empties it.
+    pub(super) fn report_completed(&self, completed: &mut Vec<PacketId>) {
+        if !completed.is_empty() {
+            self.session.acknowledge_all(completed);
+            completed.clear();
+        }
     }
 
     fn handle_packets(&mut self, completed: &mut Vec<PacketId>) -> Result<bool, Ending> {

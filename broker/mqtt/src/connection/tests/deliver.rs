@@ -4,7 +4,7 @@ use covey_codec::packet::{Ack, Connect, PayloadFormat, Publish, PublishPropertie
 use covey_codec::{Packet, PacketId, QoS, ReasonCode};
 use tokio::time::sleep;
 
-use super::client::{Client, connect, id, subscribe, text};
+use super::client::{Client, connect, id, subscribe, text, unsubscribe};
 use super::fake::{Call, Count};
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
 use crate::connection::{Closed, Limits};
@@ -62,6 +62,17 @@ async fn the_properties_of_a_message_reach_the_client_unchanged_and_in_order_3_3
         let Packet::Publish(arrived) = client.recv().await else { panic!("no message") };
         assert_eq!(arrived.properties, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_puback_reaches_the_session_before_an_unsubscribe_in_the_same_write() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(1), 1))).await;
+    client.recv().await;
+    client.send_all([Packet::PubAck(Ack::success(id(1))), unsubscribe(1, &["$share/g/t"])]).await;
+    client.recv().await;
+    assert_eq!(bench.fake.calls(), [Call::Acknowledge(id(1)), Call::Unsubscribe(vec![text("$share/g/t")])]);
 }
 
 /// Returns packet id and expiry of the next message.
