@@ -158,8 +158,10 @@ impl Group {
         self.await_lag(to, AT_THE_TAIL, Instant::now() + TAIL_WAIT).await?.ok_or(ChangeError::Behind(to))?;
         let mut leadership = self.leadership.clone();
         let before = leadership.borrow().term;
-        self.resigned.send_replace(Some(before));
         self.raft.trigger().transfer_leader(to).await.map_err(|_| ChangeError::Stopped)?;
+        // Only now, since the caller may drop this future. An engine that was not told keeps sending heartbeats, so no other
+        // node would be elected in place of this one.
+        self.resigned.send_replace(Some(before));
         let landed = leadership.wait_for(|now| now.term > before && now.leader.is_some());
         match timeout(election_max * 4, landed).await {
             Ok(Ok(now)) if now.leader == Some(to) => Ok(()),

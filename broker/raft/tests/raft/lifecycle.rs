@@ -5,7 +5,7 @@ use bytes::Bytes;
 use covey_contract::proto;
 use covey_raft::{ChangeError, InitializeError, ProposeError, ReadError};
 use covey_types::{GroupId, NodeId};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -172,4 +172,22 @@ async fn a_node_does_not_answer_for_another_one_under_its_ordinal() {
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
     let refused = node.serve_snapshot(futures::stream::iter([Ok(chunk)]).boxed()).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_that_is_dropped_before_the_engine_is_told_leaves_the_group_a_leader() {
+    let cluster = TestCluster::formed(quiet()).await;
+    cluster.write(GROUP, command(1, 1, 10)).await;
+    let id = cluster.leader(GROUP).await;
+    let leader = cluster.cluster(id);
+    // The write is committed, so one of the others is at the tail.
+    for to in [1, 2, 3].into_iter().filter(|to| *to != id) {
+        // A task that has used up its budget waits for the queue of the engine, as it does when that is full.
+        while tokio::task::coop::consume_budget().now_or_never().is_some() {}
+        drop(leader.transfer_leader(GROUP, NodeId::new(to)).now_or_never());
+    }
+    // The first write may begin before a resignation is announced.
+    for sequence in 2..5 {
+        cluster.write(GROUP, command(1, sequence, 10)).await;
+    }
 }
