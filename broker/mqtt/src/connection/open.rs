@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::info;
 
 use super::Context;
@@ -49,6 +49,8 @@ const PACKETS_PER_TURN: usize = 64;
 const HELD_REQUESTS_MAX: usize = 256;
 /// Duration of the timer while there is no deadline.
 const NO_DEADLINE: Duration = Duration::from_hours(24);
+/// Longest time for which a stream is read after a write has failed.
+const REST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Result of a successful handshake; [`Connection`] documents the fields.
 pub(super) struct Parts<N: Sessions, G: Guard> {
@@ -213,10 +215,41 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Serves the client until the connection ends.
     pub(super) async fn run<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, mut io: IO) {
         info!(user = self.principal.name(), "connection opened");
-        let ending = self.serve(&mut io).await;
+        let mut ending = self.serve(&mut io).await;
+        if ending.closed == Closed::Lost && !self.output.is_idle() {
+            // Boxed, so that an idle connection does not keep memory for it.
+            let rest = Box::pin(timeout(REST_TIMEOUT, self.read_rest(&mut io)));
+            if let Ok(Err(last)) = rest.await {
+                ending = last;
+            }
+        }
         let (_slot, goodbye) = self.end(ending);
         if let Some((output, committed)) = goodbye {
             say_goodbye(io, output, committed).await;
+        }
+    }
+
+    /// Handles the packets that arrived before a write failed. A client may close right after its DISCONNECT, and its will
+    /// must be dropped nevertheless ([MQTT-3.14.4-3]). Stops at the client's bounds and rates.
+    ///
+    /// # Errors
+    /// Returns the ending that one of the packets causes.
+    async fn read_rest<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
+        let mut nothing = Output::new(self.version, None);
+        loop {
+            if !self.output.has_room() {
+                self.output.discard();
+            }
+            if !self.is_readable() {
+                return Ok(());
+            }
+            if !self.decode()? {
+                let Ok(Progress::Read(bytes)) = progress(io, &mut self.input, &mut nothing, true).await else {
+                    return Ok(());
+                };
+                self.context.observer.bytes_received(bytes);
+            }
+            yield_now().await;
         }
     }
 

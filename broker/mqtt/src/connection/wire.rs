@@ -273,7 +273,13 @@ impl Output {
         std::mem::take(&mut self.taken)
     }
 
-    fn is_idle(&self) -> bool {
+    /// Drops the bytes that are not written.
+    pub(super) fn discard(&mut self) {
+        (self.earlier, self.bytes) = Default::default();
+    }
+
+    /// Returns whether everything is written and flushed.
+    pub(super) fn is_idle(&self) -> bool {
         self.len() == 0 && !self.unflushed
     }
 

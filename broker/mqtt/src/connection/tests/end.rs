@@ -146,6 +146,20 @@ async fn an_expiry_that_the_server_chose_may_be_changed_at_disconnect() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn packets_that_arrived_before_a_write_failed_are_handled_3_14_4_3() {
+    let bench = Bench::new();
+    let mut client = bench.socket(V5);
+    // More than one read and one turn take.
+    let publishes = (0..200).map(|_| Packet::Publish(publish(QoS::AtMostOnce, 0)));
+    let (first, last) = (Packet::Connect(Box::new(connect(V5))), disconnect(ReasonCode::NORMAL_DISCONNECTION, None));
+    client.send_all(std::iter::once(first).chain(publishes).chain([last])).await;
+    drop(client);
+    bench.all_over().await;
+    assert_eq!(bench.fake.calls().iter().filter(|call| matches!(call, Call::Publish(..))).count(), 200);
+    assert_eq!(bench.fake.ended(), [Ended { drop_will: true, expiry: None }]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_broken_connection_keeps_the_will() {
     for version in BOTH {
         let bench = Bench::new();
