@@ -288,10 +288,12 @@ impl Drop for Paused {
     }
 }
 
-/// Returns whether a process has ended: a zombie has closed its files.
+/// Returns whether a process has ended and closed its files. It is a zombie as soon as its main thread has ended, but the last
+/// thread closes the files.
 fn is_gone(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_none_or(|(_, fields)| fields.starts_with(['Z', 'X']))
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+    threads <= 1 && stat.rsplit_once(") ").is_none_or(|(_, fields)| fields.starts_with(['Z', 'X']))
 }
 
 fn text(value: &Value, pointer: &str) -> String {
