@@ -22,7 +22,8 @@ use super::passes::context_for;
 use super::record::{DRAIN, NODES};
 use super::{rights, server, started};
 
-const DEADLINE: Duration = Duration::from_mins(1);
+/// A rollout whose operator is killed at every request takes most of a minute on a slow core.
+const DEADLINE: Duration = Duration::from_mins(3);
 /// Time between two passes over a cluster.
 const PAUSE: Duration = Duration::from_millis(100);
 
