@@ -95,11 +95,12 @@ impl Record {
                 let fault = format!("{name}-{ordinal} was evicted while {others:?} did not serve or lacked entries");
                 self.faults.push(fault);
             }
-            // A pod without a machine is deleted at once, so that nothing tells who has evicted it.
-            let had_machine = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
-            if pod.metadata.deletion_grace_period_seconds == Some(DRAIN.into()) {
+            // A pod without a machine is deleted without a grace period, also if it gets one at that moment. Nothing tells
+            // who has evicted it.
+            let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
+            if grace == i64::from(DRAIN) {
                 self.drained += 1;
-            } else if had_machine || !is_gone {
+            } else if grace > 0 {
                 self.evicted += 1;
                 if before.image == self.image {
                     self.faults.push(format!("the operator evicted {name}-{ordinal}, which runs the current template"));
