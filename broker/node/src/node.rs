@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_codec::MqttStr;
@@ -9,7 +10,8 @@ use covey_contract::config::Config;
 use covey_raft::{ChangeError, GroupStatus, RaftGroups};
 use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 use futures::future::BoxFuture;
-use tracing::debug;
+use tokio::time::timeout;
+use tracing::{debug, info};
 
 use crate::lease::{Lease, Request};
 use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
@@ -23,6 +25,10 @@ use crate::transient::{Filters, Incoming};
 
 /// A replica that lacks at most this many entries counts as in sync.
 const IN_SYNC_LAG: u64 = 100;
+/// Time for the ends of drained connections when the node stops: a will waits up to 4 s, and its commit may take an election.
+const DEFERRED_ENDS: Duration = Duration::from_secs(6);
+/// Time for other nodes to take over leaderships when the node stops.
+const HANDOVER: Duration = Duration::from_secs(5);
 
 /// One broker of the cluster.
 pub struct Node {
@@ -294,11 +300,18 @@ impl Node {
         })
     }
 
-    /// Waits for the commit of the ends of connections whose wills wait for earlier publishes. [`stop`](Self::stop) cancels
-    /// them, and those wills then come only with the end of this node's epoch. The caller sets a timeout, since a shard may
-    /// have no majority.
-    pub fn finish_deferred_ends(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.sessions.finish_deferred_ends())
+    /// Prepares [`stop`](Self::stop) once the clients are closed: waits for the commit of the ends of their connections, then
+    /// transfers the leaderships. Each step has a timeout, since a group may have no majority.
+    pub fn prepare_stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // `stop` would cancel them, and their wills would come only with the end of this node's epoch.
+            if timeout(DEFERRED_ENDS, self.sessions.finish_deferred_ends()).await.is_err() {
+                info!("the ends of some connections were not committed in time, their wills come late");
+            }
+            if timeout(HANDOVER, self.transfer_leaders()).await.is_err() {
+                info!("some leaderships were not transferred in time, their groups hold elections");
+            }
+        })
     }
 
     /// Waits until all tasks have ended, and stops the groups. The token of [`StartOptions`](crate::StartOptions) must

@@ -8,7 +8,6 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use covey_codec::MqttStr;
 use covey_contract::config::{Config, Credentials};
@@ -41,11 +40,6 @@ use crate::readiness::{Judge, Readiness};
 use crate::recovery;
 use crate::sampling::Sampling;
 use crate::sys;
-
-/// Time for the ends of drained connections when the node stops: a will waits up to 4 s, and its commit may take an election.
-const DEFERRED_ENDS: Duration = Duration::from_secs(6);
-/// Time for other nodes to take over leaderships when the node stops.
-const HANDOVER: Duration = Duration::from_secs(5);
 
 /// Parameters of [`run`].
 #[derive(Debug)]
@@ -452,12 +446,7 @@ impl Broker {
             self.drain.refer_to(self.node.others_heard().into_iter().filter_map(host));
         }
         self.drain.run(drain.rate, drain.deadline).await;
-        if tokio::time::timeout(DEFERRED_ENDS, self.node.finish_deferred_ends()).await.is_err() {
-            info!("the ends of some connections were not committed in time, their wills come late");
-        }
-        if tokio::time::timeout(HANDOVER, self.node.transfer_leaders()).await.is_err() {
-            info!("some leaderships were not transferred in time, their groups hold elections");
-        }
+        self.node.prepare_stop().await;
         process.stop.cancel();
         process.tasks.close();
         self.node.stop().await;

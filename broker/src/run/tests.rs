@@ -1,5 +1,7 @@
 //! Names of nodes, and probes while the disk is opened.
 
+use std::time::Duration;
+
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;

@@ -84,8 +84,8 @@ fn number(copy: &Message) -> u32 {
     std::str::from_utf8(&copy.payload).unwrap().parse().unwrap()
 }
 
-/// Does the work and ends the cut. After an extra election the work may need the link, so the cut lasts 5 s at most. Returns
-/// whether node 1 lacked a retained write when the work was done.
+/// Runs `work`, then restores the link that the test has cut. The link is restored after 5 s in any case, because an extra election
+/// can make `work` depend on it. Returns whether node 1 still lacked a retained write when `work` completed.
 async fn heal_after(cluster: &TestCluster, work: impl Future<Output = ()>) -> bool {
     let mut work = pin!(work);
     let is_done = timeout(Duration::from_secs(5), &mut work).await.is_ok();

@@ -99,7 +99,7 @@ async fn a_node_that_stops_can_wait_for_an_end_that_follows_its_publishes() {
     let device = cluster.admit(0, device()).await;
     drop(device.session.publish(state("online"), None));
     let committed = device.session.end(Ended { drop_will: false, expiry: None }).unwrap();
-    within("the deferred ends are committed", cluster.node(0).finish_deferred_ends()).await;
+    within("the deferred ends are committed", cluster.node(0).prepare_stop()).await;
     assert_eq!(committed.now_or_never(), Some(()));
 }
 

@@ -30,9 +30,6 @@ use crate::history::count;
 use crate::network::Network;
 use crate::scheduler::{Scheduler, now, once_in};
 
-/// Time that a broker which stops takes at most to hand its leaderships over.
-const HANDOVER: Duration = Duration::from_secs(5);
-
 pub(crate) struct Machine {
     ordinal: usize,
     config: Arc<Config>,
@@ -174,9 +171,7 @@ impl Machine {
                 return;
             }
             stop.draining.cancel();
-            if tokio::time::timeout(HANDOVER, node.transfer_leaders()).await.is_err() {
-                info!("leaderships not transferred in time");
-            }
+            node.prepare_stop().await;
             stop.shutdown.cancel();
             node.stop().await;
             stop.log.close();
