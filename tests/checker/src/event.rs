@@ -66,6 +66,10 @@ pub enum Event {
     Confirmed { session: SessionId },
     /// A delivery. It is not new if the client awaits PUBREL for its packet id.
     Delivered { session: SessionId, received: Received, is_new: bool },
+    /// A delivery of a shared subscription.
+    SharedDelivered { message: MessageId, dup: bool },
+    /// PUBACK of a member for such a delivery.
+    SharedCompleted { message: MessageId },
     /// A node has sent an acknowledgement of any kind.
     Answered { node: usize, at: Duration },
     /// Nothing reaches a node in this time.

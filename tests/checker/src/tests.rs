@@ -119,6 +119,28 @@ fn a_durable_session_is_present_with_its_subscriptions() {
 }
 
 #[test]
+fn a_share_is_owed_a_message_as_long_as_it_has_a_durable_member() {
+    const SHARE: &str = "$share/workers/topic";
+    let (joined, puback, settled) = (subscribed(SESSION, SHARE), acknowledged(1, false), [Event::Settled]);
+    let left = [Event::Requested { session: SESSION, filter: SHARE.into(), subscribe: false }];
+    violates(&[], &[&joined, &puback, &[Event::SharedCompleted { message: 1 }], &settled]);
+    violates(&["shared"], &[&joined, &puback, &[Event::SharedDelivered { message: 1, dup: false }], &settled]);
+    violates(&["shared"], &[&joined, &puback, &subscribed(SessionId::Durable(1), SHARE), &left, &settled]);
+    violates(&[], &[&joined, &puback, &left, &joined, &settled]);
+    violates(&[], &[&joined, &puback[..1], &settled]);
+    violates(&[], &[&puback[..1], &joined, &puback[1..], &settled]);
+    violates(&[], &[&subscribed(SessionId::Transient(9), SHARE), &puback, &settled]);
+}
+
+#[test]
+fn members_of_a_share_get_a_message_once_without_dup() {
+    let [first, again] = [false, true].map(|dup| [Event::SharedDelivered { message: 1, dup }]);
+    violates(&[], &[&first, &again]);
+    violates(&["shared"], &[&first, &first]);
+    violates(&[], &[&first, &[Event::Repeated { message: 1, qos: QoS::AtLeastOnce }], &first]);
+}
+
+#[test]
 fn a_node_that_is_cut_off_for_a_lease_answers_nothing() {
     let cut =
         |from, until| Event::CutOff { node: 0, from: Duration::from_secs(from), until: Duration::from_secs(until) };

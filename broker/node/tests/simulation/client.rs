@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use covey_checker::{EVERYTHING, FORMER_FILTER};
 use covey_codec::packet::PublishProperties;
+use covey_codec::topic::split_shared;
 use covey_codec::{ProtocolVersion, QoS};
 use covey_mqtt::session::{ConnectRequest, Message};
 use covey_types::ShardId;
@@ -24,6 +25,8 @@ pub(crate) const PUBLISHERS: usize = 4;
 const PRESENCE: &str = "will/device";
 /// Filter of the wills of [`Role::Loner`]. They are not retained and match no durable session, so they wait for nodes only.
 const GONE: &str = "gone/+";
+/// Shared subscriptions. [`Role::Worker`] stays in the first, so that it is owed all its messages; the second comes and goes.
+const SHARES: [&str; 2] = ["$share/workers/1/1", "$share/workers/0/2"];
 /// Topics of each publisher. The messages of the first are retained.
 const TOPICS: usize = 3;
 /// Most incomplete publishes of a publisher.
@@ -39,6 +42,10 @@ pub(crate) enum Role {
     Subscriber,
     /// The same with a transient session.
     Visitor,
+    /// Is a member of [`SHARES`], and takes some time before it acknowledges a message.
+    Worker,
+    /// The same with a transient session.
+    TransientWorker,
     /// Subscribes to the wills, which are retained, and replaces each one that it gets.
     Watcher,
     /// Subscribes to [`GONE`] with a transient session on one node, and never leaves its connection.
@@ -101,10 +108,12 @@ pub(crate) struct Client {
     filters: BTreeSet<String>,
     /// Filter that is being added to `filters` or removed from them.
     request: Option<String>,
-    /// Filter whose SUBACK has just arrived.
+    /// Topic filter whose SUBACK has just arrived.
     pub(crate) subscribed: Option<String>,
     /// Packet ids of QoS 2 deliveries without PUBREL.
     unreleased: BTreeSet<u16>,
+    /// Deliveries of shares that it has not acknowledged on this connection.
+    jobs: Vec<Received>,
 }
 
 impl Client {
@@ -125,12 +134,14 @@ impl Client {
             request: None,
             subscribed: None,
             unreleased: BTreeSet::new(),
+            jobs: Vec::new(),
         }
     }
 
     /// Returns whether it is connected and waits for nothing.
     pub(crate) fn is_idle(&self) -> bool {
-        self.session.is_some() && self.flights.is_empty() && self.request.is_none() && self.unreleased.is_empty()
+        let is_done = self.flights.is_empty() && self.unreleased.is_empty() && self.jobs.is_empty();
+        self.session.is_some() && self.request.is_none() && is_done
     }
 
     fn id(&self) -> String {
@@ -188,6 +199,11 @@ impl Client {
     }
 
     fn work(&mut self, pace: Pace) {
+        if !self.jobs.is_empty() && rand::random_ratio(1, 8) {
+            let job = self.jobs.swap_remove(rand::random_range(0..self.jobs.len()));
+            record(Event::SharedCompleted { message: job.message });
+            self.send(ToNode::Done(job.packet));
+        }
         let may_request = self.request.is_none();
         match self.role {
             Role::Publisher if pace.once_in(50) => {
@@ -198,6 +214,11 @@ impl Client {
             }
             Role::Subscriber | Role::Visitor if may_request && pace.once_in(60) => {
                 self.toggle(format!("{}/{}", rand::random_range(0..PUBLISHERS), rand::random_range(0..TOPICS)));
+            }
+            Role::Worker if may_request && pace.once_in(200) => self.toggle(SHARES[1].into()),
+            Role::Worker if may_request => self.subscribe(SHARES[0]),
+            Role::TransientWorker if may_request && pace.once_in(100) => {
+                self.toggle(SHARES[rand::random_range(0..SHARES.len())].into());
             }
             Role::Device if self.is_idle() && self.filters.is_empty() => self.toggle(PRESENCE.into()),
             Role::Device if self.is_idle() && pace.once_in(50) => self.leave(rand::random()),
@@ -210,11 +231,11 @@ impl Client {
     }
 
     fn is_durable(&self) -> bool {
-        !matches!(self.role, Role::Visitor | Role::TransientWatcher | Role::Device | Role::Reader)
+        matches!(self.role, Role::Publisher | Role::Subscriber | Role::Worker | Role::Watcher | Role::Loner)
     }
 
     fn has_retained_will(&self) -> bool {
-        !matches!(self.role, Role::Watcher | Role::TransientWatcher | Role::Loner | Role::Reader)
+        matches!(self.role, Role::Publisher | Role::Subscriber | Role::Visitor | Role::Device)
     }
 
     fn renew_patience(&mut self) {
@@ -257,6 +278,7 @@ impl Client {
     /// Leaves the connection with all that it has not read. If it `stays_open`, its node does not notice.
     pub(crate) fn leave(&mut self, stays_open: bool) {
         let connection = self.connection.take().unwrap();
+        self.jobs.clear();
         if self.session.take().is_some() && stays_open {
             record(Event::Abandoned { connection: connection.id });
             self.abandoned.push(connection);
@@ -312,7 +334,7 @@ impl Client {
                 self.request = None;
                 if !self.filters.remove(&filter) {
                     self.filters.insert(filter.clone());
-                    self.subscribed = Some(filter);
+                    self.subscribed = Some(split_shared(&filter).map_or(&*filter, |(_, topic)| topic).into());
                 }
             }
             FromNode::Refused => self.leave(false),
@@ -354,6 +376,10 @@ impl Client {
     }
 
     fn on_publish(&mut self, received: Received) {
+        if matches!(self.role, Role::Worker | Role::TransientWorker) {
+            record(Event::SharedDelivered { message: received.message, dup: received.dup });
+            return self.jobs.push(received);
+        }
         let (packet, is_qos2) = (received.packet, received.qos == QoS::ExactlyOnce);
         let is_new = !is_qos2 || self.unreleased.insert(packet);
         self.send(if is_qos2 { ToNode::Pubrec(packet) } else { ToNode::Done(packet) });

@@ -58,6 +58,8 @@ enum Fault {
     LostDisk,
     /// The log is refused at the next start, and the disk is lost.
     FlippedBit,
+    /// The cluster is to have three, four or five of its five nodes. The others retire, but keep serving their clients.
+    Resize,
 }
 
 /// The faults of which each round has two, besides one orderly stop. A disk is lost at most once in a seed, so that a majority is
@@ -105,6 +107,9 @@ pub(crate) fn run(seed: u64, root: &Path) {
     for _ in 0..MAX_ROUNDS {
         let mut faults: Vec<Fault> =
             ROUND.into_iter().chain(ROUND).chain([Fault::OrderlyStop]).chain(lost_disk.take()).collect();
+        if nodes == 5 {
+            faults.extend([Fault::Resize; 6]);
+        }
         faults.shuffle(&mut plan);
         for fault in faults {
             let node = plan.random_range(0..nodes);
@@ -130,6 +135,10 @@ pub(crate) fn run(seed: u64, root: &Path) {
         if counted(OPERATIONS) >= MIN_OPERATIONS {
             world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
             world.run_for(healed.saturating_sub(now()) + Duration::from_secs(2));
+            // A node with an empty disk is not admitted while it is to retire.
+            if nodes == 5 && counted("lost disks") > 0 {
+                grow(&mut world);
+            }
             return world.finish();
         }
     }
@@ -149,6 +158,23 @@ fn roll_back(world: &mut World, node: usize) {
     world.run_for(Duration::from_secs(4));
     world.machines[node].roll_back(copy);
     world.run_until("the older disk is refused", |world| !world.machines[node].is_rolled_back);
+}
+
+/// Asks a node to set the size of the cluster. The request may fail.
+fn resize(machine: &Machine, size: u32) {
+    machine.spawn(|(_, membership)| async move {
+        if membership.resize(size).await.is_ok() {
+            count("changes of size");
+        }
+    });
+}
+
+/// Makes the cluster keep all five nodes.
+fn grow(world: &mut World) {
+    world.run_until("the cluster is to have five nodes", |world| {
+        world.machines.iter().for_each(|machine| resize(machine, 5));
+        world.nodes().all(|node| node.cluster_size() == Some(5))
+    });
 }
 
 /// Gives one node all three shards, as a rollout can, and waits until the others have got their shares.
@@ -210,6 +236,7 @@ fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration)
         Fault::FailingDisk => world.machines[node].fail_disk(),
         Fault::StalledConnections => world.network.stall_streams(node, until),
         Fault::LostDisk => world.machines[node].lose_disk(),
+        Fault::Resize => resize(&world.machines[node], rand::random_range(3..=5)),
         Fault::FlippedBit => world.machines[node].flip_bit(),
     }
 }

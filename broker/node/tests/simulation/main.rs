@@ -150,6 +150,7 @@ fn run_seeds(seeds: Range<u64>) {
             "flipped bits",
             "spread leaders",
             "orderly stops",
+            "changes of size",
             files::INTERRUPTED,
             schedules::REFUSALS,
         ];
@@ -159,6 +160,8 @@ fn run_seeds(seeds: Range<u64>) {
             "wills owed to transient sessions",
             "repeated deliveries",
             "retained copies",
+            "messages owed to shares",
+            "repeated deliveries of shares",
         ];
         for name in faults.into_iter().chain(checks) {
             assert!(total.contains_key(name), "the seeds had no {name}");

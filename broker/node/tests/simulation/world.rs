@@ -53,7 +53,9 @@ impl World {
         for (number, role) in roles.into_iter().enumerate() {
             world.clients.push(Client::new(number, role, [QoS::AtLeastOnce, QoS::ExactlyOnce][number % 2]));
         }
-        world.clients.push(Client::new(world.clients.len(), Role::Device, QoS::AtLeastOnce));
+        for role in [Role::Device, Role::Worker, Role::Worker, Role::TransientWorker] {
+            world.clients.push(Client::new(world.clients.len(), role, QoS::AtLeastOnce));
+        }
         for _ in 0..nodes {
             world.clients.push(Client::new(world.clients.len(), Role::Loner, QoS::AtLeastOnce));
         }

@@ -7,6 +7,7 @@ mod one_owner;
 mod order;
 mod retained;
 mod session_kept;
+mod shared;
 mod silent;
 mod transient_wills;
 mod wills;
@@ -27,8 +28,7 @@ pub type Counts = BTreeMap<&'static str, u64>;
 pub struct Report {
     /// A line for each violated invariant: its name, a colon, and its first violation.
     pub violations: Vec<String>,
-    /// The cases that were judged: "owed messages", "owed wills", "wills owed to transient sessions", "repeated deliveries"
-    /// and "retained copies". With them a test shows that its history could have failed.
+    /// The cases that were judged, such as "owed messages" and "retained copies". With them a test shows that its history could have failed.
     pub judged: Counts,
 }
 
@@ -43,6 +43,7 @@ pub fn check(events: &[Event], lease: Duration) -> Report {
         ("order", order::check(events, &owed)),
         ("retained", retained::check(events, &mut judged)),
         ("session_kept", session_kept::check(events)),
+        ("shared", shared::check(events, &mut judged)),
         ("silent", silent::check(events, lease)),
         ("transient_wills", transient_wills::check(events, &mut judged)),
         ("wills", wills::check(events, &mut judged)),
