@@ -95,8 +95,8 @@ impl Record {
                 let fault = format!("{name}-{ordinal} was evicted while {others:?} did not serve or lacked entries");
                 self.faults.push(fault);
             }
-            // A pod without a machine is deleted without a grace period, also if it gets one at that moment. Nothing tells
-            // who has evicted it.
+            // The grace period tells the operator's evictions from those of a drain. The API server sets it to 0 for a pod that
+            // is not bound to a machine, so such a deletion counts for neither.
             let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
             if grace == i64::from(DRAIN) {
                 self.drained += 1;

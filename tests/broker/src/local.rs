@@ -272,7 +272,7 @@ impl Local {
             signal(*broker, Signal::KILL).unwrap_or_default();
         }
         self.child.wait().await?;
-        let all_gone = async || brokers.iter().all(|broker| is_gone(*broker)).then_some(());
+        let all_gone = async || brokers.iter().all(|broker| all_threads_are('Z', *broker)).then_some(());
         until("the killed brokers are gone", Duration::from_secs(10), all_gone).await
     }
 }
@@ -288,12 +288,15 @@ impl Drop for Paused {
     }
 }
 
-/// Returns whether a process has ended and closed its files. It is a zombie as soon as its main thread has ended, but the last
-/// thread closes the files.
-fn is_gone(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-    threads <= 1 && stat.rsplit_once(") ").is_none_or(|(_, fields)| fields.starts_with(['Z', 'X']))
+/// Returns whether no thread of a process has another state than this letter of `proc_pid_stat(5)`.
+///
+/// A signal takes effect in one thread after the other, and only the last thread that ends closes the files.
+pub fn all_threads_are(state: char, pid: u32) -> bool {
+    let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return true };
+    threads.flatten().all(|thread| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(state))
+    })
 }
 
 fn text(value: &Value, pointer: &str) -> String {

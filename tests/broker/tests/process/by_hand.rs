@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use covey_contract::config::Config;
 use covey_tests::Result;
-use covey_tests::local::{Local, Paused, binary};
+use covey_tests::local::{Local, Paused, all_threads_are, binary};
 use covey_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -101,13 +101,4 @@ pub(crate) async fn freeze(local: &Local, ordinal: usize) -> Result<Paused> {
     let (pid, frozen) = (local.running(ordinal)?, local.pause(ordinal)?);
     until("the broker is stopped", LIMIT, async || all_threads_are('T', pid).then_some(())).await?;
     Ok(frozen)
-}
-
-/// Returns whether no thread of a process has another state. A signal takes effect in one thread after the other.
-fn all_threads_are(state: char, pid: u32) -> bool {
-    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return true };
-    threads.flatten().all(|thread| {
-        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(state))
-    })
 }
