@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use lsm_tree::compaction::Leveled;
-use lsm_tree::{AbstractTree as _, AnyTree, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter};
+use lsm_tree::{AbstractTree as _, AnyTree, Config, DescriptorTable, Guard, KvPair, SeqNo, SequenceNumberCounter};
 use parking_lot::Mutex;
 
 use super::{Applied, StateStore, stored_row};
@@ -76,7 +76,7 @@ impl Tables {
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let key = stored_row::key(key);
         let Some(value) = self.tree.get(&key, NEWEST)? else { return Ok(None) };
-        Ok(Some(stored_row::decode(key.into(), value.into())?.1))
+        Ok(Some(stored_row::decode(key.into(), Bytes::from_owner(value))?.1))
     }
 
     /// Sets rows, deletes those without a value, and sets the position if there is one. Durable when it returns.
@@ -95,11 +95,11 @@ impl Tables {
         self.catch_up()?;
         let mut ingestion = self.tree.ingestion()?;
         if let Some(applied) = applied {
-            ingestion.write(APPLIED, encode(applied)?)?;
+            ingestion.write(APPLIED, &*encode(applied)?)?;
         }
         for (key, value) in changes {
             match value {
-                Some(value) => ingestion.write(key, value)?,
+                Some(value) => ingestion.write(key, &*value)?,
                 None => ingestion.write_tombstone(key)?,
             }
         }
@@ -109,7 +109,8 @@ impl Tables {
     /// Returns the position and the rows as they are now.
     pub(crate) fn view(self: Arc<Self>) -> Result<View, StoreError> {
         let stored = self.tree.iter(NEWEST, None).map(Guard::into_inner);
-        let mut stored = Box::new(stored.map(|row| row.map(|(key, value)| (key.into(), value.into()))));
+        let to_row = |(key, value): KvPair| (Bytes::from_owner(key), Bytes::from_owner(value));
+        let mut stored = Box::new(stored.map(move |row| row.map(to_row)));
         let first: Option<Row> = stored.next().transpose()?;
         let applied = match first {
             None => Applied::default(),

@@ -106,6 +106,18 @@ fn keys_around_the_limit_of_the_tree_are_written_installed_and_deleted() {
     assert!(stored(&group).is_empty());
 }
 
+/// A compaction keeps a key of each block until its table has 8 MiB, which may be 2 GiB of messages before compression.
+#[test]
+fn the_key_of_a_message_does_not_hold_its_block_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    write(&group, 1, |rows| (0..2_u8).for_each(|key| rows.add([key; 9], vec![0; MIB])));
+    // The second row is the first of its block, so its key is stored whole. Only a length lies between it and the value.
+    let (key, value) = stored(&group).pop().unwrap();
+    let gap = value.as_ptr().addr().abs_diff(key.as_ptr_range().end.addr());
+    assert!(gap > 8, "the key points into the block");
+}
+
 #[test]
 fn a_checkpoint_is_due_by_the_bytes_of_the_rows_that_are_left_or_of_the_entries() {
     let dir = tempfile::tempdir().unwrap();
