@@ -116,8 +116,10 @@ struct Incoming {
     control: Option<(u8, Vec<u8>)>,
     /// Whether the next data frame continues a message.
     continues: bool,
-    /// The client has sent a close frame.
+    /// The client has sent a close frame, or a bad one.
     is_closed: bool,
+    /// The error for the read that follows the last payload.
+    bad: Option<Bad>,
 }
 
 /// What has to be written besides payload.
@@ -250,10 +252,8 @@ impl Incoming {
                 push_frame(&mut outgoing.answers, PONG, payload.len());
                 outgoing.answers.extend(payload);
             }
-            CLOSE => {
-                self.is_closed = true;
-                outgoing.close();
-            }
+            // The shutdown answers it. Until then the packets in front of it are handled, and a failed write would end that.
+            CLOSE => self.is_closed = true,
             _ => {}
         }
     }
@@ -285,21 +285,27 @@ impl Outgoing {
         }
     }
 
-    /// Writes the answers, unless a data frame is being written. Ready when nothing of them is left.
-    fn poll_answers<IO: AsyncWrite + Unpin>(&mut self, io: &mut IO, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.left > 0 || self.head.is_empty() && self.answers.is_empty() {
-            return Poll::Ready(Ok(()));
-        }
-        self.head.append(&mut self.answers);
-        while !self.head.is_empty() {
+    /// Flushes the stream and writes the answers, unless a data frame is being written. Ready when nothing of them is left.
+    fn poll_flush<IO: AsyncWrite + Unpin>(&mut self, io: &mut IO, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        loop {
+            // Before each write too: rustls queues its answer to a key update with every write, even if its buffer is full.
+            ready!(Pin::new(&mut *io).poll_flush(cx))?;
+            if self.left > 0 {
+                return Poll::Ready(Ok(()));
+            }
+            // Not earlier: a newer pong replaces one in `answers`, but would be added to `head`.
+            if self.head.is_empty() {
+                self.head = std::mem::take(&mut self.answers);
+            }
+            if self.head.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
             let written = ready!(Pin::new(&mut *io).poll_write(cx, &self.head))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.head.drain(..written);
         }
-        self.head = Vec::new();
-        Poll::Ready(Ok(()))
     }
 }
 
@@ -308,10 +314,9 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<IO> {
         let Self { io, incoming, outgoing } = self.get_mut();
         let before = out.filled().len();
         while out.filled().len() == before && !incoming.is_closed {
-            // The same task writes, so that it is woken when the rest of an answer can be written.
-            if let Poll::Ready(done) = outgoing.poll_answers(io, cx) {
-                done?;
-            }
+            // The same task writes, so that it is woken when the rest of an answer can be written. An error does not
+            // end the reading: a client that is gone may have sent DISCONNECT behind its ping.
+            drop(outgoing.poll_flush(io, cx));
             let mut space = [MaybeUninit::uninit(); READ];
             let room = out.remaining().min(READ);
             let mut read = ReadBuf::uninit(space.get_mut(..room).unwrap_or_default());
@@ -322,10 +327,11 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<IO> {
             if let Err(bad) = incoming.take(read.filled_mut(), out, outgoing) {
                 incoming.is_closed = true;
                 outgoing.status = Some(bad.status());
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, bad)));
+                incoming.bad = Some(bad);
             }
         }
-        Poll::Ready(Ok(()))
+        let bad = incoming.bad.take_if(|_| out.filled().len() == before);
+        Poll::Ready(bad.map_or(Ok(()), |bad| Err(io::Error::new(io::ErrorKind::InvalidData, bad))))
     }
 }
 
@@ -362,14 +368,13 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for WebSocket<IO> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { io, outgoing, .. } = self.get_mut();
-        ready!(outgoing.poll_answers(io, cx))?;
-        Pin::new(io).poll_flush(cx)
+        outgoing.poll_flush(io, cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { io, outgoing, .. } = self.get_mut();
         outgoing.close();
-        ready!(outgoing.poll_answers(io, cx))?;
+        ready!(outgoing.poll_flush(io, cx))?;
         Pin::new(io).poll_shutdown(cx)
     }
 }

@@ -1,7 +1,10 @@
 //! The frames of another implementation, cut anywhere, and requests that are refused.
 
+use std::time::Duration;
+
 use futures::{SinkExt as _, StreamExt as _};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, DuplexStream, duplex};
+use tokio::time::timeout;
 use tokio_tungstenite::{WebSocketStream, client_async};
 use tungstenite::client::IntoClientRequest as _;
 use tungstenite::protocol::{Message, Role};
@@ -80,6 +83,56 @@ async fn pings_of_a_client_that_is_idle_are_answered() {
     }
     client.close(None).await.unwrap();
     assert_eq!(reading.await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn pings_of_a_client_that_reads_nothing_fill_no_memory() {
+    let (mut client, mut server) = connected(256).await;
+    for _ in 0..20 {
+        client.send(Message::Ping(payload(CONTROL_MAX).into())).await.unwrap();
+        client.send(Message::binary(vec![7])).await.unwrap();
+        assert_eq!(server.read_u8().await.unwrap(), 7);
+    }
+    let held = server.outgoing.head.len() + server.outgoing.answers.len();
+    assert!(held <= 2 * (2 + CONTROL_MAX), "{held} bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pong_does_not_stay_in_the_buffer_of_the_stream() {
+    let (mut near, far) = duplex(1024);
+    near.write_all(&[FINAL | PING, MASKED, 0, 0, 0, 0]).await.unwrap();
+    let _reading = tokio::spawn(async move { WebSocket::new(BufWriter::new(far)).read_u8().await });
+    assert_eq!(timeout(Duration::from_secs(10), near.read_u8()).await.unwrap().unwrap(), FINAL | PONG);
+}
+
+#[tokio::test]
+async fn bytes_behind_a_ping_are_read_although_the_client_is_gone() {
+    let (mut client, mut server) = connected(1024).await;
+    client.send(Message::Ping("alive".into())).await.unwrap();
+    client.send(Message::binary(vec![7])).await.unwrap();
+    drop(client);
+    assert_eq!(server.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
+async fn bytes_in_front_of_a_close_frame_can_be_answered() {
+    let (mut client, mut server) = connected(1024).await;
+    client.send(Message::binary(vec![7])).await.unwrap();
+    client.close(None).await.unwrap();
+    assert_eq!(server.read(&mut [0; 64]).await.unwrap(), 1);
+    server.write_all(&[8]).await.unwrap();
+    server.shutdown().await.unwrap();
+    assert_eq!(client.next().await.unwrap().unwrap(), Message::binary(vec![8]));
+    assert!(matches!(client.next().await, Some(Ok(Message::Close(_)))));
+}
+
+#[tokio::test]
+async fn bytes_in_front_of_a_bad_frame_are_read() {
+    let (mut client, mut server) = connected(1024).await;
+    client.send(Message::binary(vec![7])).await.unwrap();
+    client.send(Message::text("hello")).await.unwrap();
+    assert_eq!(server.read(&mut [0; 64]).await.unwrap(), 1);
+    assert_eq!(server.read(&mut [0; 64]).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
 }
 
 #[tokio::test]
