@@ -88,7 +88,8 @@ fn pod(wanted: &StatefulSet, revision: &str) -> Pod {
     spec.volumes.get_or_insert_default().extend(volumes);
     spec.hostname = Some(name.clone());
     spec.subdomain = set.service_name;
-    let mut labels = set.template.metadata.and_then(|metadata| metadata.labels).unwrap_or_default();
+    let metadata = set.template.metadata.unwrap_or_default();
+    let mut labels = metadata.labels.unwrap_or_default();
     labels.insert(build::REVISION_LABEL.into(), revision.to_owned());
     labels.insert(build::POD_NAME_LABEL.into(), name.clone());
     let owner = wanted.uid().map(|uid| OwnerReference {
@@ -104,6 +105,7 @@ fn pod(wanted: &StatefulSet, revision: &str) -> Pod {
             name: Some(name),
             namespace: wanted.namespace(),
             labels: Some(labels),
+            annotations: metadata.annotations,
             owner_references: owner.map(|owner| vec![owner]),
             ..ObjectMeta::default()
         },
@@ -236,10 +238,12 @@ mod tests {
 
     #[test]
     fn the_pod_is_what_the_controller_would_make() {
-        let wanted = build::stateful_set(&validate(&cluster("{}"), &ImageDefaults::default()).unwrap());
+        let cluster = cluster("{podTemplate: {metadata: {annotations: {a: b}}}}");
+        let wanted = build::stateful_set(&validate(&cluster, &ImageDefaults::default()).unwrap());
         let pod = pod(&wanted, "r-2");
         assert_eq!((pod.name_any().as_str(), pod.namespace().as_deref()), ("mosaic-trial", Some("floor")));
         assert_eq!(pod.labels()["covey.io/cluster"], "mosaic", "admission rules may select by labels");
+        assert_eq!(pod.annotations()["a"], "b", "admission rules may demand annotations");
         let spec = pod.spec.unwrap();
         let mounts = spec.containers[0].volume_mounts.clone().unwrap();
         let volumes = spec.volumes.unwrap();
