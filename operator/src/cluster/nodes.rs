@@ -48,7 +48,8 @@ pub struct PodFacts {
     pub machine: Option<String>,
     /// The pod's Ready condition.
     pub ready: bool,
-    /// When the Ready condition became false. Absent while it is true, and before the kubelet has written it.
+    /// When the Ready condition became false. Absent while it is true, and before the kubelet has written it. For a pod that
+    /// no scheduler has seen, it is the time of creation.
     pub unready_since: Option<Timestamp>,
     /// When the Ready condition became true. Absent while it is not.
     pub ready_since: Option<Timestamp>,
@@ -132,12 +133,14 @@ fn facts(pod: &Pod) -> PodFacts {
     let ready = conditions.iter().find(|one| one.type_ == "Ready");
     let is_ready = ready.is_some_and(|one| one.status == "True");
     let since = ready.and_then(|one| one.last_transition_time.as_ref()).map(|time| time.0);
+    // A pod that names a scheduler which does not run never gets a condition.
+    let unseen_since = pod.metadata.creation_timestamp.as_ref().filter(|_| conditions.is_empty()).map(|time| time.0);
     PodFacts {
         uid: pod.metadata.uid.clone().unwrap_or_default(),
         ip: status.and_then(|status| status.pod_ip.clone()).filter(|ip| !ip.is_empty()),
         machine: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
         ready: is_ready,
-        unready_since: since.filter(|_| !is_ready),
+        unready_since: since.filter(|_| !is_ready).or(unseen_since),
         ready_since: since.filter(|_| is_ready),
         terminating: pod.metadata.deletion_timestamp.is_some(),
         revision: pod.metadata.labels.as_ref().and_then(|labels| labels.get(build::REVISION_LABEL).cloned()),
@@ -306,4 +309,28 @@ pub fn leaderless_groups(nodes: &[Node]) -> usize {
 fn member_ordinals(nodes: &[Node]) -> BTreeSet<u32> {
     let reports = nodes.iter().filter_map(|node| node.report.as_ref());
     reports.flat_map(|report| &report.members).map(|member| member.ordinal).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::node_samples::{NOW, at, nodes};
+    use super::super::rollout::{self, Step, Terms};
+    use super::*;
+
+    #[test]
+    fn a_pod_that_no_scheduler_sees_stops_the_rollout_and_is_replaced_after_the_correction() {
+        let metadata = json!({
+            "name": "mosaic-2", "creationTimestamp": at(NOW).to_string(), "labels": {(build::REVISION_LABEL): "broken"}
+        });
+        let pod: Pod = serde_json::from_value(json!({"metadata": metadata, "status": {"phase": "Pending"}})).unwrap();
+        let mut nodes = nodes(["old", "old", "old"]);
+        nodes[2] = from_pods("mosaic", 3, &[pod]).remove(2);
+        let terms = Terms { is_formed: true, min_ready: SignedDuration::ZERO, postponement: None };
+        let step = |revision: &str, seconds: i64| rollout::next(&nodes, Some(revision), &terms, at(NOW + seconds));
+        assert!(matches!(step("broken", 59), Step::Wait { .. }));
+        assert!(matches!(step("broken", 61), Step::Stopped { .. }));
+        assert!(matches!(step("old", 61), Step::Replace { ordinal: 2, serving: false, .. }));
+    }
 }
