@@ -8,14 +8,18 @@
 //!  some group still has to change its voters ------------> Wait
 //!  no retiring member votes anywhere --------------------> RemovePod: the StatefulSet gets one replica less, and the pod
 //!                                                          disconnects its clients and ends
-//!  a pod has stopped whose node is still a member -------> Leave: the brokers remove the member for good
+//!  a pod has stopped whose node is still a member -------> Leave: the brokers remove the member for good, once no group
+//!                                                          needs its disk
 //! ```
 //!
 //! A cluster that only grows needs no step: a new pod joins by itself.
 
 use std::collections::BTreeSet;
 
-use super::nodes::{Node, is_settled};
+use super::nodes::{Node, is_settled, members};
+
+/// Reason to wait while groups change their voters.
+const MOVING: &str = "sessions and votes move away from the nodes that are to leave";
 
 /// Next step towards the number of nodes in the spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +69,8 @@ pub struct Sizes {
 /// name of an existing pod with a higher ordinal.
 pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) -> Step {
     let Sizes { wanted, applied } = sizes;
+    // A node that has not joined holds no data. It may never become ready: meta admits no ordinal beyond the size.
+    let nodes = &members(nodes);
     let reports = || nodes.iter().filter_map(|node| node.report.as_ref());
     if let Some(pod) = stopping {
         return Step::Stopping { pod: pod.to_owned() };
@@ -78,7 +84,12 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
     }
     let gone = reports().flat_map(|report| &report.members).find(|member| member.ordinal >= applied);
     if let Some(member) = gone {
-        return Step::Leave { node_id: member.node_id.clone(), pod: format!("{name}-{}", member.ordinal) };
+        let pod = format!("{name}-{}", member.ordinal);
+        // Its pod may have been removed by hand, while it still voted. A node that has left empties its disk.
+        return match moved(nodes) {
+            Ok(()) => Step::Leave { node_id: member.node_id.clone(), pod },
+            Err(reason) => wait(format!("{reason}; if that lasts, raise replicas until {pod} runs again")),
+        };
     }
     if !shrinks {
         return Step::Done;
@@ -89,8 +100,16 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
     }
 }
 
+/// Returns the number of pods of a cluster that is not formed. Its status may have been lost, so a node beyond `wanted`
+/// keeps its pod if it has a volume, unless it reports that the volume is empty.
+pub(super) fn unformed_pods(nodes: &[Node], wanted: u32, has_volume: impl Fn(&Node) -> bool) -> u32 {
+    let may_hold_data =
+        |node: &&Node| has_volume(node) && node.report.as_ref().is_none_or(|report| !report.cluster_id.is_empty());
+    nodes.iter().filter(may_hold_data).map(|node| node.ordinal + 1).fold(wanted, u32::max)
+}
+
 /// A broker of an earlier version would end at the log entry that resizes the cluster, so all must have one version.
-fn may_resize(nodes: &[Node], wanted: u32) -> Step {
+fn may_resize(nodes: &[&Node], wanted: u32) -> Step {
     let versions: BTreeSet<&str> =
         nodes.iter().filter_map(|node| node.report.as_ref()).map(|report| report.version.as_str()).collect();
     if let Some(node) = nodes.iter().find(|node| !node.is_ready()) {
@@ -104,19 +123,25 @@ fn may_resize(nodes: &[Node], wanted: u32) -> Step {
 }
 
 /// Returns why the node with the highest ordinal must not stop yet.
-fn retired(nodes: &[Node]) -> Result<(), String> {
+fn retired(nodes: &[&Node]) -> Result<(), String> {
     if let Some(node) = nodes.iter().find(|node| !node.is_ready()) {
         return Err(format!("{} is not ready, and no node leaves meanwhile", node.name));
     }
+    moved(nodes)?;
+    if is_settled(nodes.iter().copied()) { Ok(()) } else { Err(MOVING.to_owned()) }
+}
+
+/// Returns an error unless every group has a leader and the voters that it is to have.
+fn moved(nodes: &[&Node]) -> Result<(), String> {
     let reports = || nodes.iter().filter_map(|node| node.report.as_ref());
     let groups: BTreeSet<u32> = reports().flat_map(|report| &report.groups).map(|group| group.group).collect();
     let led: u32 = reports().map(|report| report.groups_led).sum();
     let changing: u32 = reports().map(|report| report.groups_changing).sum();
     // What a group still has to change is reported by its leader alone.
-    if usize::try_from(led) != Ok(groups.len()) || changing > 0 || !is_settled(nodes) {
+    if usize::try_from(led) != Ok(groups.len()) || changing > 0 {
         let left =
             if changing > 0 { format!("; {changing} of {} groups are left", groups.len()) } else { String::new() };
-        return Err(format!("sessions and votes move away from the nodes that are to leave{left}"));
+        return Err(format!("{MOVING}{left}"));
     }
     Ok(())
 }
@@ -201,6 +226,45 @@ mod tests {
         let mut mixed = five(0);
         mixed[2].report.as_mut().unwrap().version = "2".into();
         assert!(waits(&decide(&mixed, 3)));
+    }
+
+    #[test]
+    fn nodes_that_never_joined_do_not_hold_up_a_smaller_size() {
+        let grown = |size| {
+            let mut nodes = five(size);
+            for node in &mut nodes {
+                node.report.as_mut().unwrap().members.retain(|member| member.ordinal < 3);
+            }
+            // Node 3 is not admitted, and node 4 finds no machine.
+            let report = nodes[3].report.as_mut().unwrap();
+            (report.ready, report.cluster_size, report.members, report.groups) = (false, 0, vec![], vec![]);
+            fail(&mut nodes[4], 600, None);
+            nodes
+        };
+        assert_eq!(decide(&grown(0), 3), Step::Resize { nodes: 3 });
+        assert_eq!(decide(&grown(3), 3), Step::RemovePod { replicas: 4, pod: "mosaic-4".into() });
+    }
+
+    #[test]
+    fn a_member_without_a_pod_stays_while_a_group_may_need_its_disk() {
+        for (led, changing) in [(0, 0), (1, 1)] {
+            let mut nodes = five(3);
+            nodes.truncate(3);
+            let report = nodes[0].report.as_mut().unwrap();
+            (report.groups_led, report.groups_changing) = (led, changing);
+            assert!(waits(&decide(&nodes, 3)), "{led} led, {changing} changing");
+        }
+    }
+
+    #[test]
+    fn without_a_status_a_pod_stays_if_its_volume_may_hold_data() {
+        let mut nodes = five(0);
+        assert_eq!(unformed_pods(&nodes, 3, |_| true), 3, "the volumes are empty");
+        nodes[3].report.as_mut().unwrap().cluster_id = "c1".into();
+        assert_eq!(unformed_pods(&nodes, 3, |_| true), 4);
+        fail(&mut nodes[4], 1, None);
+        assert_eq!(unformed_pods(&nodes, 3, |_| true), 5, "node 4 does not answer");
+        assert_eq!(unformed_pods(&nodes, 3, |node| node.ordinal < 3), 3, "they have no volumes");
     }
 
     #[test]

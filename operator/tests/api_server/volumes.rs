@@ -223,6 +223,21 @@ async fn a_volume_that_is_lost_with_its_machine_is_replaced_only_while_the_other
 
 #[tokio::test]
 #[ignore = "needs KUBERNETES_BIN"]
+async fn a_cluster_without_an_id_in_its_status_keeps_the_pods_whose_volumes_may_hold_data() {
+    let server = started().await;
+    let client = &server.client;
+    create_cluster(client, json!({"replicas": 5})).await;
+    let context = context(client);
+    pass(&context).await;
+    bound_claim(client, 4, "disk-4").await;
+    let smaller = Patch::Merge(json!({"spec": {"replicas": 3}}));
+    clusters(client).patch("prod", &PatchParams::default(), &smaller).await.unwrap();
+    pass(&context).await;
+    assert_eq!(sets(client).get("prod").await.unwrap().spec.unwrap().replicas, Some(5));
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
 async fn the_claims_of_nodes_that_have_left_are_deleted_and_no_others() {
     let mut server = started().await;
     server.start_controllers(&server::binaries());
@@ -245,7 +260,7 @@ async fn the_claims_of_nodes_that_have_left_are_deleted_and_no_others() {
     // An earlier cluster of this name had more nodes.
     bound_claim(client, 7, "disk-7").await;
 
-    // The cluster is not formed, so no sessions have to move first.
+    // The cluster is not formed and its claims are not bound, so no sessions have to move first.
     let smaller = Patch::Merge(json!({"spec": {"replicas": 3}}));
     clusters(client).patch("prod", &PatchParams::default(), &smaller).await.unwrap();
     pass(&context).await;

@@ -329,12 +329,11 @@ impl Pass<'_> {
         nodes
     }
 
-    /// Returns the number of nodes: that of the StatefulSet if the spec is invalid or the formed cluster is to have fewer,
+    /// Returns the number of nodes: that of the StatefulSet if the spec is invalid or the cluster is to have fewer,
     /// otherwise that which the cluster is to have.
     fn replicas(&self) -> u32 {
-        let shrinks = |applied: u32| form::is_formed(&self.inputs.cluster) && applied > self.basics.replicas;
         applied_size(&self.inputs)
-            .filter(|applied| self.validated.is_err() || shrinks(*applied))
+            .filter(|applied| self.validated.is_err() || *applied > self.basics.replicas)
             .unwrap_or(self.basics.replicas)
     }
 
@@ -415,7 +414,8 @@ impl Pass<'_> {
         if let Some(waiting) = self.not_applied_because() {
             return Ok(self.phase_unchanged(waiting));
         }
-        let replicas = self.basics.replicas;
+        // With the pods that `resize` has kept: their cluster is adopted, and made smaller afterwards.
+        let replicas = self.validated.as_ref().map_or(self.basics.replicas, |cluster| cluster.replicas);
         form::form(self.context, &self.about, &mut self.inputs.cluster, replicas, nodes, memory)
             .await
             .map_err(|error| Error::Form(Box::new(error)))

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::runtime::events::EventType;
 
+use super::super::growth;
 use super::super::nodes::{self, Node};
 use super::super::scale::{self, Sizes, Step};
 use super::{Pass, form};
@@ -20,7 +21,16 @@ impl Pass<'_> {
     /// Decides the next step, tells the brokers where it is theirs, and sets the number of pods that the children are
     /// applied with.
     pub(super) async fn resize(&mut self, nodes: &[Node], memory: &mut Memory) {
-        if self.not_applied_because().is_some() || !form::is_formed(&self.inputs.cluster) {
+        if self.not_applied_because().is_some() {
+            return;
+        }
+        if !form::is_formed(&self.inputs.cluster) {
+            let claims = &self.inputs.claims;
+            let has_volume = |node: &Node| growth::claim_of(&node.name, claims).is_some_and(growth::is_bound);
+            let pods = scale::unformed_pods(nodes, self.basics.replicas, has_volume);
+            if let Ok(cluster) = &mut self.validated {
+                cluster.replicas = pods;
+            }
             return;
         }
         let applied = self.replicas();
