@@ -282,16 +282,15 @@ impl Node {
         self.raft.transfer_leader(group, to)
     }
 
-    /// Transfers every leadership to the voter that lacks the fewest entries. A transfer that fails is logged and
-    /// skipped.
+    /// Transfers every leadership to the voter that answers and lacks the fewest entries. A transfer that fails is logged
+    /// and skipped.
     pub fn transfer_leaders(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let led: Vec<GroupId> = self.groups_led().collect();
             for group in led {
                 let status = self.raft.status(group);
-                let behind = |node: &NodeId| status.lag.get(node).copied().flatten().unwrap_or(u64::MAX);
                 let others = status.voters.keys().copied().filter(|node| *node != self.id);
-                if let Some(to) = others.min_by_key(behind)
+                if let Some(to) = status.successor(others)
                     && let Err(error) = self.transfer_leader(group, to).await
                 {
                     debug!(%group, %error, "leadership not transferred");

@@ -115,7 +115,7 @@ async fn catch_up() {
         begun.elapsed()
     );
     let begun = Instant::now();
-    leader.set_voters(GROUP, members(&[(1, 0), (2, 1), (4, 3)]), BTreeMap::new()).await.unwrap();
+    cluster.set_voters(GROUP, &members(&[(1, 0), (2, 1), (4, 3)]), &BTreeMap::new()).await;
     println!("it became a voter in {:?}", begun.elapsed());
     cluster.stop(4).await;
     let begun = Instant::now();

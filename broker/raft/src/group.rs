@@ -49,6 +49,8 @@ pub(super) struct Group {
     pub(super) resigned: watch::Sender<Option<u64>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
+    /// The longest election timeout.
+    pub(super) election_max: Duration,
     /// Shared with the streams to other replicas.
     pub(super) marks: Arc<Marks>,
     /// Whether it gives a read index.
@@ -162,7 +164,19 @@ impl Group {
         };
         parts.tracker.spawn(supervisor.clone().ending("leadership", never, watcher.run()));
         let heard = Arc::new(Heard::new(election_max));
-        Ok(Self { id, raft, store, progress, leadership, resigned, heard, marks, serves_reads, proposals })
+        Ok(Self {
+            id,
+            raft,
+            store,
+            progress,
+            leadership,
+            resigned,
+            heard,
+            election_max,
+            marks,
+            serves_reads,
+            proposals,
+        })
     }
 
     /// Queues a command at once; the future resolves to its result.

@@ -118,10 +118,6 @@ pub struct RaftGroups {
 struct Inner {
     /// What the groups use, too.
     shared: Arc<NodeContext>,
-    /// Heartbeat interval and election timeouts.
-    timing: Timing,
-    /// Thresholds of checkpoints and of the log.
-    tuning: Tuning,
     /// Running groups; empty after `stop`.
     groups: RwLock<BTreeMap<GroupId, Arc<Group>>>,
     /// Tasks of the runtime.
@@ -174,10 +170,10 @@ impl RaftGroups {
             let all: Vec<Arc<Group>> = groups.values().cloned().collect();
             let heartbeats = heartbeats::run(all.clone(), timing.heartbeat, Arc::clone(&shared));
             tracker.spawn(supervisor.clone().lasting("heartbeats", stop.clone(), heartbeats));
-            let upkeep = upkeep::run(all, Volume { log, dir, storage }, tuning.clone(), Arc::clone(&shared));
+            let upkeep = upkeep::run(all, Volume { log, dir, storage }, tuning, Arc::clone(&shared));
             tracker.spawn(supervisor.lasting("log upkeep", stop, upkeep));
             let closed = tokio::sync::Mutex::new(closed);
-            let inner = Inner { shared, timing, tuning, groups: RwLock::new(groups), tracker, closed };
+            let inner = Inner { shared, groups: RwLock::new(groups), tracker, closed };
             Ok(Self { inner: Arc::new(inner) })
         })
     }
@@ -324,16 +320,16 @@ impl RaftGroups {
     pub fn transfer_leader(&self, group: GroupId, to: NodeId) -> BoxFuture<'_, Result<(), ChangeError>> {
         Box::pin(async move {
             let group = self.group(group).ok_or(ChangeError::Stopped)?;
-            group.transfer_leader(to, self.inner.timing.election_max).await
+            group.transfer_leader(to).await
         })
     }
 
-    /// Changes the members of the group: adds learners, waits until the new voters have caught up, changes the voters
-    /// in one joint change, and removes all other nodes. Only on the leader; may be repeated until it succeeds.
+    /// Changes the members of the group as far as that is possible now: adds learners, changes the voters in one joint change
+    /// if the new ones have caught up, and removes all other learners. Only on the leader; to be repeated until it succeeds.
     ///
     /// # Errors
-    /// Returns [`ChangeError`] if this node does not lead or stops leading, another change runs, or a new voter did not
-    /// catch up in time. A part of the change may be committed nevertheless.
+    /// Returns [`ChangeError::Behind`] if a new voter has not caught up yet, and another [`ChangeError`] if this node does not
+    /// lead or stops leading, or another change runs. A part of the change may be committed nevertheless.
     pub fn set_voters(
         &self,
         group: GroupId,
@@ -342,7 +338,7 @@ impl RaftGroups {
     ) -> BoxFuture<'_, Result<(), ChangeError>> {
         Box::pin(async move {
             let group = self.group(group).ok_or(ChangeError::Stopped)?;
-            group.set_voters(voters, learners, self.inner.tuning.catch_up).await
+            group.set_voters(voters, learners).await
         })
     }
 

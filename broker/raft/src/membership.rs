@@ -7,7 +7,7 @@ use covey_types::NodeId;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::group::{Group, chain};
 use super::raft::Types;
@@ -58,7 +58,6 @@ impl Group {
         &self,
         voters: BTreeMap<NodeId, Member>,
         learners: BTreeMap<NodeId, Member>,
-        catch_up: Duration,
     ) -> Result<(), ChangeError> {
         let mut leadership = self.leadership.clone();
         let now = *leadership.borrow();
@@ -68,19 +67,18 @@ impl Group {
         tokio::select! {
             // A change that removes this node succeeds and ends the leadership.
             biased;
-            changed = self.change_members(voters, learners, catch_up) => changed,
+            changed = self.change_members(voters, learners) => changed,
             lost = leadership.wait_for(|now| !now.ours) => {
                 Err(lost.map_or(ChangeError::Stopped, |now| ChangeError::NotLeader(now.leader)))
             }
         }
     }
 
-    /// Adds learners, changes the voters in one joint change when they are close, then removes all other nodes.
+    /// Adds learners, changes the voters in one joint change if the new ones are close, and removes all other learners.
     async fn change_members(
         &self,
         voters: BTreeMap<NodeId, Member>,
         learners: BTreeMap<NodeId, Member>,
-        catch_up: Duration,
     ) -> Result<(), ChangeError> {
         let wanted: BTreeMap<NodeId, Member> = voters.iter().chain(&learners).map(|(id, m)| (*id, *m)).collect();
         let status = self.status();
@@ -91,13 +89,11 @@ impl Group {
                 self.add_node(*id, *member, known.contains_key(id)).await?;
             }
         }
-        let deadline = Instant::now() + catch_up;
-        for id in voters.keys().filter(|id| !status.voters.contains_key(id)) {
-            self.await_lag(*id, CLOSE, deadline).await?.ok_or(ChangeError::Timeout(*id))?;
-        }
+        let status = self.status();
+        let behind = voters.keys().copied().find(|id| !status.voters.contains_key(id) && !status.is_close(*id, CLOSE));
         let ids: BTreeSet<NodeId> = voters.keys().copied().collect();
         let current: BTreeSet<NodeId> = status.voters.keys().copied().collect();
-        if status.joint || ids != current {
+        if behind.is_none() && (status.joint || ids != current) {
             let change = ChangeMembers::ReplaceAllVoters(ids);
             self.raft.change_membership(change, true).await.map_err(refused)?;
         }
@@ -106,7 +102,7 @@ impl Group {
         if !leavers.is_empty() {
             self.raft.change_membership(ChangeMembers::RemoveNodes(leavers), true).await.map_err(refused)?;
         }
-        Ok(())
+        behind.map_or(Ok(()), |id| Err(ChangeError::Behind(id)))
     }
 
     /// Adds a learner, or changes the ordinal of a known node.
@@ -120,31 +116,24 @@ impl Group {
         result.map(drop).map_err(refused)
     }
 
-    /// Waits until the node lacks at most `lag` entries, by the leader's count. Returns `None` when the deadline has
-    /// passed.
-    async fn await_lag(&self, id: NodeId, lag: u64, deadline: Instant) -> Result<Option<()>, ChangeError> {
+    /// Waits until a follower answers and lacks at most [`AT_THE_TAIL`] entries.
+    async fn await_tail(&self, id: NodeId) -> Result<(), ChangeError> {
         let mut metrics = self.raft.metrics();
         loop {
-            {
-                let metrics = metrics.borrow_watched();
-                let replication = metrics.replication.as_ref();
-                let Some(replication) = replication else { return Err(ChangeError::NotLeader(metrics.current_leader)) };
-                let matched = replication.get(&id).copied().flatten().map(|id| id.index);
-                let last = metrics.last_log_index.unwrap_or(0);
-                if matched.is_some_and(|matched| last.saturating_sub(matched) <= lag) {
-                    return Ok(Some(()));
-                }
+            let status = self.status();
+            if status.is_close(id, AT_THE_TAIL) {
+                return Ok(());
             }
-            match timeout_at(deadline, metrics.changed()).await {
-                Ok(Ok(())) => (),
-                Ok(Err(_)) => return Err(ChangeError::Stopped),
-                Err(_) => return Ok(None),
+            // Only a leader reports lags.
+            if status.lag.is_empty() {
+                return Err(ChangeError::NotLeader(status.leader));
             }
+            metrics.changed().await.map_err(|_| ChangeError::Stopped)?;
         }
     }
 
     /// Transfers the leadership. Commands are refused from then on, until a node leads in a higher term.
-    pub(super) async fn transfer_leader(&self, to: NodeId, election_max: Duration) -> Result<(), ChangeError> {
+    pub(super) async fn transfer_leader(&self, to: NodeId) -> Result<(), ChangeError> {
         let status = self.status();
         if !self.leadership.borrow().ours {
             return Err(ChangeError::NotLeader(status.leader));
@@ -155,7 +144,7 @@ impl Group {
         if !status.voters.contains_key(&to) {
             return Err(ChangeError::Behind(to));
         }
-        self.await_lag(to, AT_THE_TAIL, Instant::now() + TAIL_WAIT).await?.ok_or(ChangeError::Behind(to))?;
+        timeout(TAIL_WAIT, self.await_tail(to)).await.map_err(|_| ChangeError::Behind(to))??;
         let mut leadership = self.leadership.clone();
         let before = leadership.borrow().term;
         self.raft.trigger().transfer_leader(to).await.map_err(|_| ChangeError::Stopped)?;
@@ -163,7 +152,7 @@ impl Group {
         // node would be elected in place of this one.
         self.resigned.send_replace(Some(before));
         let landed = leadership.wait_for(|now| now.term > before && now.leader.is_some());
-        match timeout(election_max * 4, landed).await {
+        match timeout(self.election_max * 4, landed).await {
             Ok(Ok(now)) if now.leader == Some(to) => Ok(()),
             Ok(Ok(_)) | Err(_) => Err(ChangeError::NotTaken(to)),
             Ok(Err(_)) => Err(ChangeError::Stopped),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use covey_types::NodeId;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, ServerState};
 
 use super::group::Group;
 use super::raft::LogId;
@@ -32,6 +32,8 @@ impl Group {
         let leads = metrics.state == ServerState::Leader;
         let replication = metrics.replication.as_ref().filter(|_| leads);
         let lag = replication.into_iter().flatten().filter(|(id, _)| **id != metrics.id);
+        let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| leads && **id != metrics.id);
+        let silent = answers.filter(|(_, sent)| sent.as_ref().is_none_or(|sent| sent.elapsed() > self.election_max));
         GroupStatus {
             term: metrics.current_term,
             leader: metrics.current_leader,
@@ -44,6 +46,7 @@ impl Group {
             learners: named(membership.learner_ids().collect()),
             joint: membership.get_joint_config().len() > 1,
             lag: lag.map(|(id, matched)| (*id, matched.map(|at| last.saturating_sub(at.index)))).collect(),
+            silent: silent.map(|(id, _)| *id).collect(),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Users of the runtime see only these types and none of openraft's, so that the engine can be replaced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -202,12 +202,9 @@ pub enum ChangeError {
     /// Another change is in progress.
     #[error("another membership change is in progress")]
     InProgress,
-    /// The node is not a voter or lacks too many entries: after a transfer the group would have no leader.
-    #[error("node {0} lacks entries of the group")]
+    /// The node lacks too many entries or does not answer, or it is to lead and is not a voter.
+    #[error("node {0} lacks entries of the group or does not answer")]
     Behind(NodeId),
-    /// The node still lacked too many entries at the end of the given time.
-    #[error("node {0} did not catch up in time")]
-    Timeout(NodeId),
     /// The node did not become leader in time.
     #[error("node {0} did not become leader in time")]
     NotTaken(NodeId),
@@ -285,12 +282,26 @@ pub struct GroupStatus {
     /// On the leader, for each other replica: number of entries that it has not acknowledged; `None` if it has never
     /// answered.
     pub lag: BTreeMap<NodeId, Option<u64>>,
+    /// On the leader: other replicas that have answered no request of the last election timeout. In an idle group their lag
+    /// stays small.
+    pub silent: BTreeSet<NodeId>,
 }
 
 impl GroupStatus {
     /// Returns whether the node is a voter or a learner, by this node's log.
     pub fn has_member(&self, node: NodeId) -> bool {
         self.voters.contains_key(&node) || self.learners.contains_key(&node)
+    }
+
+    /// Returns the candidate that is best fit to lead: among those that answer, the one that lacks the fewest entries.
+    pub fn successor(&self, candidates: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+        candidates
+            .min_by_key(|node| (self.silent.contains(node), self.lag.get(node).copied().flatten().unwrap_or(u64::MAX)))
+    }
+
+    /// Returns whether another replica answers this leader and lacks at most `entries`.
+    pub(super) fn is_close(&self, node: NodeId, entries: u64) -> bool {
+        !self.silent.contains(&node) && self.lag.get(&node).copied().flatten().is_some_and(|lag| lag <= entries)
     }
 }
 
@@ -307,8 +318,6 @@ pub struct Tuning {
     pub check_every: Duration,
     /// Most bytes per second of all snapshots that this node sends; `None` for no limit.
     pub snapshot_rate: Option<u64>,
-    /// Time that [`set_voters`](super::RaftGroups::set_voters) waits for a new voter to catch up.
-    pub catch_up: Duration,
     /// Time for which leaders stay where they are before the node spreads them. The default is the window of the alert
     /// `MqttRaftLeaderFlapping`, so that this change does not add to those of a rollout.
     pub balance_after: Duration,
@@ -322,7 +331,6 @@ impl Default for Tuning {
             max_log_behind: 256 << 20,
             check_every: Duration::from_secs(1),
             snapshot_rate: Some(64 << 20),
-            catch_up: Duration::from_mins(10),
             balance_after: Duration::from_mins(15),
         }
     }

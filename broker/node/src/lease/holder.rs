@@ -238,6 +238,8 @@ impl<S: HolderContext> Holder<S> {
     }
 
     /// Waits for what a new lease requires: meta applied up to the grant, and the transient filters of the other nodes.
+    ///
+    /// The log reaches `commit` even if the leader dies: a grantor answers only after its leader has applied its first entry.
     fn prepare(&self, commit: u64) -> BoxFuture<'static, ()> {
         let (raft, context) = (self.raft.clone(), self.context.clone());
         Box::pin(async move {

@@ -2,8 +2,10 @@
 
 use covey_contract::proto;
 use covey_core::meta::{Answer, Command};
-use covey_raft::Purpose;
+use covey_raft::{ProposeError, Purpose};
 use covey_types::{GroupId, NodeId, Ordinal};
+use futures::future::join_all;
+use tokio::time::timeout;
 use tracing::{info, warn};
 use uuid::Uuid;
 
@@ -11,6 +13,9 @@ use super::Membership;
 
 /// Maximum number of characters that are kept of a refusal.
 const REFUSAL: usize = 200;
+/// Leases for which a node waits for the answer to its request. The leader needs up to two rounds of its grantor, and then
+/// waits one lease for the commit.
+const ANSWER_LEASES: u32 = 3;
 
 impl Membership {
     /// Answers a node with an empty disk that asks to join. Only the meta leader admits; other nodes name its ordinal.
@@ -30,7 +35,9 @@ impl Membership {
         }
         let (node, ordinal) = (NodeId::new(join.node_id), Ordinal::new(join.ordinal));
         let command = Command::Join { node, ordinal };
-        let answer = self.node.raft.propose_at_leader(GroupId::META, command.encode()).await;
+        // A leader that has lost its majority never answers. If the entry is committed later, a repetition is answered `Done`.
+        let proposal = self.node.raft.propose_at_leader(GroupId::META, command.encode());
+        let answer = timeout(self.node.config.fence.lease, proposal).await.unwrap_or(Err(ProposeError::Unknown));
         match answer.map(|response| Answer::decode(&response.bytes)) {
             Ok(Some(Answer::Done)) => {
                 info!(%node, ordinal = ordinal.get(), "node admitted");
@@ -53,8 +60,11 @@ impl Membership {
         let wanted = (NodeId::new(join.node_id), Ordinal::new(join.ordinal));
         let former = members.iter().find(|(node, ordinal)| *ordinal == wanted.1 && *node != wanted.0)?.0;
         let mut silent = Vec::new();
-        for (node, ordinal) in &members {
-            if !self.node.may_hold_lease(*node).await.unwrap_or(true) {
+        // All at once, since each answer may wait for a round of the grantor.
+        let asked: Vec<_> = members.iter().map(|(node, _)| self.node.may_hold_lease(*node)).collect();
+        let leased = join_all(asked).await;
+        for ((node, ordinal), may_hold_lease) in members.iter().zip(leased) {
+            if !may_hold_lease.unwrap_or(true) {
                 silent.push(*ordinal);
             } else if *node == former {
                 return Some(format!("still counts on the former disk of node {ordinal}, whose lease may be valid"));
@@ -109,7 +119,9 @@ impl Membership {
             ordinal: self.identity.ordinal().get(),
             incarnation: self.identity.incarnation(),
         };
-        proto::peer_client::PeerClient::new(channel).join(request).await.ok().map(tonic::Response::into_inner)
+        let mut peer = proto::peer_client::PeerClient::new(channel);
+        let reply = timeout(self.node.config.fence.lease * ANSWER_LEASES, peer.join(request)).await;
+        reply.ok()?.ok().map(tonic::Response::into_inner)
     }
 
     /// Returns what the other nodes answered last to this one, which asks to join; empty once its disk belongs to a cluster.

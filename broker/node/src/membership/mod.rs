@@ -31,7 +31,9 @@ use covey_contract::proto;
 use covey_peer::Pool;
 use covey_raft::ChangeError;
 use covey_types::{GroupId, NodeId, Ordinal};
+use futures::future::join_all;
 use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tracing::{info, warn};
 
 pub use form::FormError;
@@ -94,41 +96,44 @@ impl Membership {
     /// Joins while this disk belongs to no cluster, then keeps the voters of the groups that this node leads. Runs
     /// until shutdown.
     pub(crate) async fn run(self: Arc<Self>) {
-        let shutdown = self.node.tasks.shutdown().clone();
-        while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
-            if self.identity.cluster().is_none() {
-                self.try_join().await;
-            } else {
-                self.keep_voters().await;
+        let work = async {
+            while self.identity.cluster().is_none() {
+                sleep(CHECK_INTERVAL).await;
+                if self.identity.cluster().is_none() {
+                    self.try_join().await;
+                }
             }
-        }
+            // Side by side: a group that cannot commit its change must not hold up the others. They share their wake-ups.
+            let start = Instant::now();
+            join_all(self.node.groups().map(|group| self.keep_voters(group, start))).await;
+        };
+        self.node.tasks.shutdown().run_until_cancelled(Box::pin(work)).await;
     }
 
-    async fn keep_voters(&self) {
-        let roster = self.node.roster();
-        if roster.staying.is_empty() {
-            return;
-        }
-        let led: Vec<GroupId> = self.node.groups_led().collect();
-        for group in led {
-            if self.node.has_wanted_members(group, &roster) {
+    /// Changes the members of a group whenever this node leads it and they are not the wanted ones. Never returns.
+    async fn keep_voters(&self, group: GroupId, start: Instant) {
+        let mut ticks = interval_at(start, CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        // A change takes many rounds. Its goal and its obstacle are logged only when they are new.
+        let (mut goal, mut obstacle) = (None, None);
+        loop {
+            ticks.tick().await;
+            let is_due = |roster: &Roster| !roster.staying.is_empty() && !self.node.has_wanted_members(group, roster);
+            let Some(roster) = self.node.leads(group).then(|| self.node.roster()).filter(is_due) else {
+                (goal, obstacle) = (None, None);
                 continue;
-            }
-            // A change waits minutes for a new voter to catch up, which may be replaced or retire meanwhile.
-            let changed = tokio::select! {
-                changed = self.change_members(group, &roster) => changed,
-                () = self.until_outdated(&roster) => return,
             };
-            if let Err(error) = changed {
-                warn!(%group, %error, "failed to change the group's members; retrying");
+            if goal.as_ref() != Some(&roster) {
+                let (voters, learners) = voters_of(group, &roster);
+                info!(%group, voters = voters.len(), learners = learners.len(), "changing the group's members");
             }
-        }
-    }
-
-    /// Waits until the cluster has other members than these.
-    async fn until_outdated(&self, roster: &Roster) {
-        while self.node.roster() == *roster {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            let error = self.change_members(group, &roster).await.err();
+            match error.as_ref().filter(|_| error != obstacle) {
+                Some(ChangeError::Behind(node)) => info!(%group, %node, "waiting for a node to catch up"),
+                Some(error) => warn!(%group, %error, "failed to change the group's members; retrying"),
+                None => {}
+            }
+            (goal, obstacle) = (Some(roster), error);
         }
     }
 
@@ -137,18 +142,15 @@ impl Membership {
         let (voters, learners) = voters_of(group, roster);
         let status = self.node.group_status(group);
         if voters.contains_key(&self.node.id) {
-            info!(%group, voters = voters.len(), learners = learners.len(), "changing the group's members");
             return self.node.raft.set_voters(group, voters, learners).await;
         }
         // A leader that removes itself leaves the group without one until an election. It lets the new voters in, and one
         // of them, as leader, removes it.
         if status.joint || !voters.keys().all(|voter| status.voters.contains_key(voter)) {
-            info!(%group, "adding the voters that replace this node");
             let both = voters.into_iter().chain(status.voters).collect();
             return self.node.raft.set_voters(group, both, learners).await;
         }
-        let lag = |voter: &NodeId| status.lag.get(voter).copied().flatten().unwrap_or(u64::MAX);
-        let Some(successor) = voters.into_keys().min_by_key(lag) else { return Ok(()) };
+        let Some(successor) = status.successor(voters.into_keys()) else { return Ok(()) };
         info!(%group, %successor, "handing the leadership over, because this node is to leave the group");
         self.node.raft.transfer_leader(group, successor).await
     }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use covey_contract::proto::JoinRequest;
 use covey_mqtt::session::{Ended, Published, Session};
 use covey_node::Obsolete;
 use covey_types::{GroupId, Ordinal};
@@ -10,7 +11,7 @@ use futures::future::join_all;
 
 use crate::client::Client;
 use crate::one_shard::{self, keep_clients};
-use crate::test_cluster::{TestCluster, filter, message, receive, until};
+use crate::test_cluster::{TestCluster, filter, message, receive, until, within};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
 /// Enough client ids for all shards.
@@ -198,7 +199,7 @@ async fn after_a_recovery_a_new_qos_2_publish_is_not_taken_for_a_repetition() {
     assert_eq!(worker.taken, ["before", "after", "last"]);
 }
 
-/// The leader would wait ten minutes for the second disk to catch up.
+/// The second disk never catches up. One of the other two nodes leads several groups, and changes each of them nevertheless.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_is_lost_before_it_has_caught_up_does_not_hold_up_the_next() {
     let mut cluster = Box::pin(one_shard::cluster(keep_clients)).await;
@@ -209,12 +210,25 @@ async fn a_disk_that_is_lost_before_it_has_caught_up_does_not_hold_up_the_next()
     cluster.links().cut_calls(1, 2);
     cluster.start(2).await;
     let second = cluster.node(2).id();
-    let is_learner = |ordinal| cluster.node(ordinal).group_status(GroupId::META).learners.contains_key(&second);
-    until("the second disk is a learner", || is_learner(0) || is_learner(1)).await;
+    let is_learner =
+        |group| (0..2).any(|ordinal| cluster.node(ordinal).group_status(group).learners.contains_key(&second));
+    until("the second disk is a learner of every group", || cluster.node(0).groups().all(is_learner)).await;
     cluster.stop(2).await;
     cluster.lose_disk(2);
     cluster.links().heal();
     cluster.start(2).await;
     cluster.all_serve().await;
     cluster.settled().await;
+}
+
+/// The leader takes the request before it notices the cut, and never hears of another leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_meta_leader_that_has_lost_its_majority_refuses_a_join() {
+    let cluster = Box::pin(one_shard::cluster(keep_clients)).await;
+    let membership = cluster.nodes[0].as_ref().unwrap().membership.clone();
+    cluster.links().cut(0, 1);
+    cluster.links().cut(0, 2);
+    let request = JoinRequest { node_id: 99, ordinal: 3, incarnation: 1 };
+    let reply = within("the join is answered", Box::pin(membership.on_join(&request))).await;
+    assert_ne!(reply.refused, "");
 }

@@ -301,6 +301,7 @@ impl TestCluster {
             match leader.set_voters(group, voters.clone(), learners.clone()).await {
                 Ok(()) => return,
                 Err(ChangeError::NotLeader(_) | ChangeError::InProgress) => (),
+                Err(ChangeError::Behind(_)) => sleep(Duration::from_millis(10)).await,
                 Err(other) => assert_eq!(other, ChangeError::InProgress),
             }
             assert!(Instant::now() < deadline, "the members did not change");

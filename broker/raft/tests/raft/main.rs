@@ -10,5 +10,6 @@
 mod faults;
 mod harness;
 mod lifecycle;
+mod members;
 mod network;
 mod snapshots;
