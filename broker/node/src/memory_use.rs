@@ -11,7 +11,7 @@ pub enum MemoryKind {
     TransientSubscriptions,
     /// Subscriptions of durable sessions and shares in the fullest shard that the node leads.
     DurableSubscriptions,
-    /// The index of the queues of all shards of which the node has a replica.
+    /// The index of the queues of all shards that the node has in memory.
     Queues,
     /// Wills in the fullest shard that the node leads.
     Wills,
@@ -33,10 +33,7 @@ impl MemoryUse {
         match kind {
             MemoryKind::TransientSubscriptions => node.filters.memory_use(),
             MemoryKind::DurableSubscriptions => node.memory().subscription_use(led),
-            MemoryKind::Queues => {
-                let held: Vec<_> = node.groups_held().filter_map(GroupId::as_shard).collect();
-                node.memory().queue_use(&held)
-            }
+            MemoryKind::Queues => node.memory().queue_use(&node.shard_ids().collect::<Vec<_>>()),
             MemoryKind::Wills => node.memory().will_use(led),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Called by openraft's state machine worker, one call at a time; checkpoints are written in the background. A snapshot is the
 //! last checkpoint. Invariants: rows, applied id and membership change together; effects and answers are sent when the rows can
-//! be read; an installed snapshot is durable before `install_snapshot` returns.
+//! be read; an installed snapshot is durable before `install_snapshot` returns; an unloaded machine applies nothing.
 
 use std::io;
 use std::sync::Arc;
@@ -80,10 +80,12 @@ struct Applier {
     rows: Rows,
     /// Position after those changes.
     applied: Applied,
+    /// False while the machine is empty, and the last checkpoint alone has the state at that position.
+    is_loaded: bool,
 }
 
 /// State machine of one group, shared with tasks of the blocking pool.
-struct GroupMachine {
+pub(super) struct GroupMachine {
     /// Id of the group.
     group: GroupId,
     /// Applied rows.
@@ -92,7 +94,7 @@ struct GroupMachine {
     progress: Arc<Progress>,
     /// Called if the group cannot continue.
     fatal: Fatal,
-    /// Never contended: openraft makes one call at a time.
+    /// Only `unload` contends for it: openraft makes one call at a time.
     applier: Mutex<Applier>,
 }
 
@@ -120,12 +122,17 @@ impl Driver {
             return Err(StoreError::Lost(format!("it lacks entry {}, which the log no longer has", purged.index)));
         }
         let progress = Arc::new(Progress { applied: watch::Sender::new(0), leader: watch::Sender::new(None) });
-        let mut applier = Applier { machine, rows: Rows::new(), applied };
+        let mut applier = Applier { machine, rows: Rows::new(), applied, is_loaded: false };
         applier.load(&store, store.view()?)?;
         progress.publish(applier.applied.last);
         let shared =
             GroupMachine { group, store, progress: Arc::clone(&progress), fatal, applier: Mutex::new(applier) };
         Ok((Self { shared: Arc::new(shared), checkpoint: None }, progress))
+    }
+
+    /// Returns the state machine that it drives.
+    pub(super) fn machine(&self) -> Arc<GroupMachine> {
+        Arc::clone(&self.shared)
     }
 }
 
@@ -135,16 +142,30 @@ impl Applier {
         (self.rows, self.applied) = (Rows::new(), view.applied.clone());
         self.machine.load(self.applied.last.map_or(0, |id| id.index), &mut view)?;
         store.note_loaded(self.machine.row_bytes());
+        self.is_loaded = true;
         Ok(())
     }
 }
 
+/// Work that the driver has to do after a turn.
+enum Next {
+    /// None but the remaining entries.
+    Continue,
+    /// A checkpoint is due.
+    Checkpoint,
+    /// The turn has applied nothing, because the machine is unloaded.
+    Reload,
+}
+
 impl GroupMachine {
-    /// Applies entries for one [`TURN`] or to the last one, then releases effects and answers. Returns whether a checkpoint is due.
-    fn apply(&self, entries: &mut impl Iterator<Item = EntryResponder<Types>>) -> Result<bool, StoreError> {
+    /// Applies entries for one [`TURN`] or to the last one, then releases effects and answers.
+    fn apply(&self, entries: &mut impl Iterator<Item = EntryResponder<Types>>) -> Result<Next, StoreError> {
         let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
         let mut applier = self.applier.lock();
         let applier = &mut *applier;
+        if !applier.is_loaded {
+            return Ok(Next::Reload);
+        }
         let (mut waiting, mut entry_bytes, began) = (Waiting::new(), 0, Instant::now());
         for (entry, responder) in entries {
             entry_bytes += ENTRY_BYTES + command_len(&entry) as u64;
@@ -171,7 +192,31 @@ impl GroupMachine {
         for (responder, answer) in waiting {
             responder.send(answer);
         }
-        Ok(is_due)
+        Ok(if is_due { Next::Checkpoint } else { Next::Continue })
+    }
+
+    /// Returns whether the machine holds a state and is not in use.
+    pub(super) fn is_idle_with_state(&self) -> bool {
+        self.applier.try_lock().is_some_and(|applier| applier.is_loaded && applier.applied.last.is_some())
+    }
+
+    /// Empties the machine if the last checkpoint has its state, and `allows` agrees. That gets the leader that proposed the
+    /// last applied entry. Blocks.
+    pub(super) fn unload(&self, allows: impl FnOnce(LeaderId) -> bool) -> Result<(), StoreError> {
+        let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
+        let mut applier = self.applier.lock();
+        if !self.store.is_behind() && applier.applied.last.is_some_and(|last| allows(last.leader_id)) {
+            applier.is_loaded = false;
+            applier.machine.load(0, &mut std::iter::empty::<Result<(Bytes, Bytes), StoreError>>())?;
+        }
+        Ok(())
+    }
+
+    /// Loads an unloaded machine from the last checkpoint. Blocks.
+    fn reload(&self) -> Result<(), StoreError> {
+        let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
+        let mut applier = self.applier.lock();
+        applier.load(&self.store, self.store.view()?)
     }
 
     fn install(&self, snapshot: View) -> Result<(), StoreError> {
@@ -229,8 +274,14 @@ impl RaftStateMachine<Types> for Driver {
         while let Some(chunk) = chunks.next().await {
             let mut chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter();
             while chunk.len() > 0 {
-                if self.shared.apply(&mut chunk)? {
-                    self.begin_checkpoint().await?;
+                let next = self.shared.apply(&mut chunk)?;
+                match next {
+                    Next::Continue => (),
+                    Next::Checkpoint => self.begin_checkpoint().await?,
+                    Next::Reload => {
+                        let shared = self.machine();
+                        blocking(move || shared.reload()).await?;
+                    }
                 }
                 if chunk.len() > 0 {
                     tokio::task::yield_now().await;

@@ -14,14 +14,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::driver::{Driver, Progress};
+use super::driver::{Driver, GroupMachine, Progress};
 use super::failover::Heard;
 use super::leadership::Watcher;
 use super::log_store::LogStore;
 use super::network::client::Factory;
 use super::network::rate::Rate;
 use super::proposals::{self, PipelineState, Proposal};
-use super::raft::Raft;
+use super::raft::{LeaderId, Raft};
 use super::retention::Marks;
 use super::state_store::GroupStore;
 use super::types::{Fatal, Leadership, ProposeError, ReadError, Response, StartError, StateMachine};
@@ -53,6 +53,8 @@ pub(super) struct Group {
     pub(super) election_max: Duration,
     /// Shared with the streams to other replicas.
     pub(super) marks: Arc<Marks>,
+    /// The state machine.
+    machine: Arc<GroupMachine>,
     /// Whether it gives a read index.
     serves_reads: bool,
     /// Queue of the task that proposes commands, in the order of submission.
@@ -139,6 +141,7 @@ impl Group {
         let (fatal, serves_reads) = (Arc::clone(&parts.context.fatal), machine.serves_reads());
         let opened = Driver::open(id, machine, Arc::clone(&store), &log, fatal);
         let (driver, progress) = opened.map_err(|error| failed(chain(&error)))?;
+        let machine = driver.machine();
         let (context, rate, marks) = (Arc::clone(&parts.context), Arc::clone(&parts.rate), Arc::default());
         let factory = Factory { context, group: id, rate, marks: Arc::clone(&marks), serves_reads };
         // Before this returns, openraft applies the log again: from the position of the state store up to the last
@@ -174,6 +177,7 @@ impl Group {
             heard,
             election_max,
             marks,
+            machine,
             serves_reads,
             proposals,
         })
@@ -208,6 +212,22 @@ impl Group {
         }
         let store = Arc::clone(&self.store);
         super::driver::blocking(move || store.checkpoint()).await
+    }
+
+    /// Empties the state machine, unless a leader keeps this replica current or `node`, which is this one, may lead.
+    pub(super) async fn unload(&self, node: NodeId) -> Result<(), std::io::Error> {
+        if self.heard.is_recent() || !self.machine.is_idle_with_state() {
+            return Ok(());
+        }
+        self.checkpoint().await?;
+        let (machine, leadership) = (Arc::clone(&self.machine), self.leadership.clone());
+        // A leadership becomes ours when the last applied entry is its own. If the present one has no such entry, this node
+        // has to apply another entry before it leads, and so loads the machine.
+        let cannot_lead = move |last: LeaderId| {
+            let now = *leadership.borrow();
+            !now.ours && (now.term > last.term || (now.term == last.term && last.node_id != node))
+        };
+        super::driver::blocking(move || machine.unload(cannot_lead)).await
     }
 
     /// Returns the read index after a new round of confirmations.

@@ -342,6 +342,20 @@ impl RaftGroups {
         })
     }
 
+    /// Frees the memory of a replica that this node has given up: its [`StateMachine`] is loaded with no rows. Log, vote and rows
+    /// stay, and the machine gets its rows again before the next entry (docs/adr/0032-given-up-shards.md).
+    ///
+    /// Does nothing while this node hears the group's leader or may lead itself, so the caller repeats it. Afterwards only a
+    /// leader may read the machine's state.
+    pub fn unload(&self, group: GroupId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(group) = self.group(group) else { return };
+            if let Err(error) = group.unload(self.node()).await {
+                self.inner.shared.fail(group.id, "failed to unload the state", &error);
+            }
+        })
+    }
+
     /// Returns a reader of the group's rows; `None` if the group does not run here. The state store stays open while a
     /// reader exists.
     pub fn rows(&self, group: GroupId) -> Option<RowReader> {

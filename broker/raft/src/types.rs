@@ -93,7 +93,8 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Replaces the state by that of the rows, which come in key order: at start, and after a snapshot was installed.
+    /// Replaces the state by that of the rows, which come in key order: at start, after a snapshot was installed, and for
+    /// [`unload`](super::RaftGroups::unload).
     ///
     /// # Errors
     /// A row cannot be read or decoded.

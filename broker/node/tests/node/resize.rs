@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use covey_mqtt::session::{Ended, Published, Session, Sessions};
-use covey_node::Obsolete;
+use covey_node::{MemoryKind, MemoryUse, Obsolete};
 
 use crate::test_cluster::{TestCluster, filter, message, receive, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
 const WORKERS: usize = 16;
+/// Bytes of one copy of the index of all queues, with 50 messages for each worker.
+const INDEX_BYTES: u64 = 50 * 128 * WORKERS as u64;
 
 async fn publish(publisher: &impl Session, first: usize) {
     for number in first..first + 10 {
@@ -70,7 +72,20 @@ async fn five_nodes_become_three_and_five_again_and_no_queued_message_is_lost() 
     cluster.all_serve().await;
     cluster.settled().await;
     publish(&publisher.session, 40).await;
+    shrink_after_unloading(&cluster).await;
+    receive_all(&cluster).await;
+}
 
+/// The first three of five nodes free the shards that they have given up, and load them when they get them back.
+async fn shrink_after_unloading(cluster: &TestCluster) {
+    let index = |ordinal: usize| MemoryUse::read(cluster.node(ordinal), MemoryKind::Queues).used;
+    until("three copies are in memory", || (0..5).map(index).sum::<u64>() == 3 * INDEX_BYTES).await;
+    cluster.nodes[1].as_ref().unwrap().membership.resize(3).await.unwrap();
+    until("three nodes have all queues", || (0..3).all(|ordinal| index(ordinal) == INDEX_BYTES)).await;
+    cluster.settled().await;
+}
+
+async fn receive_all(cluster: &TestCluster) {
     for worker in 0..WORKERS {
         let mut session = cluster.admitted(4 - worker % 5, &format!("worker-{worker}")).await;
         assert!(session.session_present, "worker {worker}");

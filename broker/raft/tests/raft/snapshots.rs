@@ -100,6 +100,37 @@ async fn a_learner_follows_and_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_unloaded_replica_gets_its_rows_back_before_the_next_entry() {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    cluster.start(4, 3).await;
+    let (voters, learners) = (members(&[(1, 0), (2, 1), (3, 2)]), members(&[(4, 3)]));
+    cluster.set_voters(GROUP, &voters, &learners).await;
+    cluster.write(GROUP, command(1, 1, 10)).await;
+    cluster.converged(GROUP).await;
+    let is_empty = |id: u64| cluster.nodes[&id].contents(GROUP).entries.is_empty();
+
+    let leader = cluster.leader(GROUP).await;
+    let leadership = cluster.cluster(leader).leadership(GROUP);
+    let before = *leadership.borrow();
+    cluster.cluster(leader).unload(GROUP).await;
+    let has_led = before.ours && *leadership.borrow() == before;
+    assert!(!(has_led && is_empty(leader)), "a leader keeps its state");
+
+    cluster.set_voters(GROUP, &voters, &BTreeMap::new()).await;
+    let unloading = async {
+        while !is_empty(4) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            cluster.cluster(4).unload(GROUP).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, unloading).await.expect("the removed replica is unloaded");
+    cluster.write(GROUP, command(1, 2, 10)).await;
+    cluster.set_voters(GROUP, &voters, &learners).await;
+    assert_eq!(cluster.converged(GROUP).await.len(), 2);
+    cluster.assert_no_fatal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn all_nodes_restart_with_purged_logs_and_nothing_is_lost_or_repeated() {
     let mut cluster = TestCluster::formed(tiny()).await;
     fill(&cluster, 1, 1, 730).await;

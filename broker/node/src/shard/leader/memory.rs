@@ -104,7 +104,7 @@ pub(super) struct Limits {
     subscriptions: Option<u64>,
     /// The same for queues.
     queues: Option<QueueLimits>,
-    /// Shards of which this node has a replica. The state of one that it has given up never shrinks, so it must not count.
+    /// Shards of which this node has a replica. One that it has given up is about to be unloaded, so it does not count.
     pub(super) held: Vec<ShardId>,
     /// Bytes of all wills at the last reading, and of those admitted since.
     will_bytes: u64,
@@ -140,6 +140,14 @@ impl Leader {
         let shards =
             self.raft.groups().into_iter().filter(|group| has_replica(&self.raft, self.raft.node(), *group, &roster));
         shards.filter_map(GroupId::as_shard).collect()
+    }
+
+    /// Frees the memory of the shard if this node has no replica of it any more.
+    pub(super) async fn unload_if_given_up(&self) {
+        let group = GroupId::shard(self.shard);
+        if !has_replica(&self.raft, self.raft.node(), group, &self.meta.roster()) {
+            self.raft.unload(group).await;
+        }
     }
 
     /// Gives the shard the limits that follow from the memory of this node, before the operations that wait.

@@ -60,6 +60,8 @@ const RESUME_DELAY: Duration = Duration::from_millis(5);
 /// Pause before the leader begins again if it still leads: when Raft rejected an entry on an overloaded machine, all
 /// nodes resend, which adds to the load.
 const REENTRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which a node that does not lead the shard checks that it still has a replica.
+const UNLOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Most expired messages of a share that one operation removes.
 const EXPIRED_PER_OPERATION: usize = 1000;
 
@@ -161,13 +163,19 @@ impl Former {
     }
 }
 
+/// Returns an interval that does not make up for missed ticks.
+fn ticks(period: Duration) -> tokio::time::Interval {
+    let mut ticks = tokio::time::interval(period);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    ticks
+}
+
 impl Leader {
     /// Leads whenever this node is the group's leader, until shutdown.
     pub(crate) async fn run(mut self) {
         let mut leadership = self.raft.leadership(GroupId::shard(self.shard));
         let mut changes = self.meta.changes();
-        let mut tick = tokio::time::interval(Duration::from_secs(1));
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut tick, mut unload) = (ticks(Duration::from_secs(1)), ticks(UNLOAD_INTERVAL));
         let (mut term, mut former): (Option<Term>, Option<Former>) = (None, None);
         loop {
             let now = *leadership.borrow_and_update();
@@ -185,6 +193,8 @@ impl Leader {
                     _ = self.effects.recv() => {}
                     // Dropping the sender in `Opened` closes the link: the client looks for another leader.
                     _ = self.inbound.recv() => {}
+                    // In this task, so that the state never vanishes during a term.
+                    _ = unload.tick() => self.unload_if_given_up().await,
                 }
                 continue;
             };
