@@ -188,6 +188,9 @@ pub struct Connected<S> {
 
 /// One session, owned by one connection.
 ///
+/// A request starts at the call, so requests keep the order of the calls. Its effect does not depend on its future: the
+/// connection may call [`end`](Self::end) and drop the futures of the requests that have no answer yet.
+///
 /// A future that yields an acknowledgement resolves only if the node held its lease after the work was done. Without a
 /// lease it waits for the next lease of the same epoch. If the epoch ends first, it never resolves, and `Event::Close` ends
 /// the connection.
@@ -232,6 +235,7 @@ pub trait Session: Send + Sync + 'static {
     /// Ends the connection's ownership. Called exactly once, also if the connection broke.
     ///
     /// Returns a future that resolves when the end is committed, if the order of the end and what the client does next matters:
-    /// for a durable session and for one with a will. The end does not depend on the future.
+    /// for a durable session and for one with a will. It also waits for the queued publishes, and after a normal DISCONNECT for the
+    /// changes of subscriptions. The end does not depend on the future.
     fn end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>>;
 }

@@ -299,8 +299,8 @@ impl Node {
         })
     }
 
-    /// Prepares [`stop`](Self::stop) once the clients are closed: waits for the commit of the ends of their connections, then
-    /// transfers the leaderships. Each step has a timeout, since a group may have no majority.
+    /// Prepares [`stop`](Self::stop) once the clients are closed: waits for the ends of their connections and for their last changes
+    /// of subscriptions, then transfers the leaderships. Each step has a timeout, since a group may have no majority.
     pub fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // `stop` would cancel them, and their wills would come only with the end of this node's epoch.

@@ -86,11 +86,9 @@ impl Replies {
         queue.bytes += bytes;
         let mut reply = Box::pin(reply.map(move |reply| (reply, bytes)));
         // A publish to transient sessions of this node has its reply at once, and a place among the futures costs more.
-        let is_first = queue.replies.is_empty();
-        // Other requests start at their first poll, and a DISCONNECT in the same read would drop them before it.
-        match (is_first || order != Order::Publish).then(|| reply.as_mut().now_or_never()).flatten() {
-            Some(ready) if is_first => queue.ready.push_back(ready),
-            Some(ready) => queue.replies.push_back(std::future::ready(ready).boxed()),
+        let is_first = order == Order::Publish && queue.replies.is_empty();
+        match is_first.then(|| reply.as_mut().now_or_never()).flatten() {
+            Some(ready) => queue.ready.push_back(ready),
             None => queue.replies.push_back(reply),
         }
     }

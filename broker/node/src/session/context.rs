@@ -46,7 +46,7 @@ pub(crate) struct SessionContext {
     pub(crate) unanswered: Unanswered,
     /// Lets wills wait for the publishes of their connections.
     pub(crate) will_wait: WillWait,
-    /// Ends of connections that have waited for their publishes and are not committed yet.
+    /// Work that outlives its connection: ends that follow their publishes, and changes of durable subscriptions.
     pub(crate) deferred_ends: TaskTracker,
     /// Set while less than the reserve of the volume is free. Messages that have to be stored are refused then.
     pub(crate) is_nearly_full: AtomicBool,

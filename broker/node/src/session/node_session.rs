@@ -1,6 +1,6 @@
 //! The [`Session`] of a connection: publishes in order, subscriptions and acknowledgements.
 
-use std::future::Future;
+use std::future::{Future, ready};
 use std::sync::Arc;
 
 use covey_codec::topic::is_shared;
@@ -58,13 +58,14 @@ impl NodeSession {
 
     /// Routes the message at once if nothing waits before it and it needs no commit; otherwise queues it.
     fn begin(&self, message: Message, packet: Option<PacketId>) -> Begun {
+        let reservation = packet.map(|packet| self.reserve(packet));
         let mut queue = self.queue.lock();
         let at_once = !queue.is_busy() && !message.retain && packet.is_none();
         if at_once && let Ok(pending) = self.context.router.route(&self.publication(&message), self.local.epoch) {
             return Begun::Routed(pending);
         }
         let (routed, receiver) = oneshot::channel();
-        match queue.push(QueuedPublish { message, packet, routed, subscribed: None }, &self.context.budget) {
+        match queue.push(QueuedPublish { message, reservation, routed, subscribed: None }, &self.context.budget) {
             Ok(Some(routing)) => {
                 let session = self.clone();
                 self.spawn("queued publishes", async move {
@@ -158,26 +159,18 @@ impl Session for NodeSession {
     }
 
     fn release(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {
+        let here = match &mut *self.local.state.lock() {
+            SessionState::Transient(transient) => Some(transient.release(packet_id)),
+            SessionState::Durable(_) => None,
+        };
+        let known = if let Some(known) = here {
+            ready(known).left_future()
+        } else {
+            let (client, owner) = (self.local.client.clone(), self.local.owner);
+            is_known(self.shard().call(Operation::Release { client, owner, packet: packet_id.get() })).right_future()
+        };
         let session = self.clone();
-        async move {
-            let here = match &mut *session.local.state.lock() {
-                SessionState::Transient(transient) => Some(transient.release(packet_id)),
-                SessionState::Durable(_) => None,
-            };
-            let known = if let Some(known) = here {
-                known
-            } else {
-                let (client, owner) = (session.local.client.clone(), session.local.owner);
-                let operation = Operation::Release { client, owner, packet: packet_id.get() };
-                match session.shard().call(operation).await {
-                    Ok(Outcome::Known(known)) => known,
-                    // The packet id may still be reserved. After a PUBCOMP the client would use it for a new message, which
-                    // would count as a repetition.
-                    _ => std::future::pending().await,
-                }
-            };
-            session.when_leased(known).await
-        }
+        async move { session.when_leased(known.await).await }
     }
 
     fn subscribe(
@@ -186,16 +179,18 @@ impl Session for NodeSession {
     ) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
         let session = self.clone();
         let (former, answered) = self.queue.lock().subscribe();
-        async move {
-            // The standard forbids that a QoS 2 delivery moves to another member ([MQTT-4.8.2-4], [MQTT-4.8.2-5]).
-            for wanted in subscriptions.iter_mut().filter(|wanted| is_shared(&wanted.filter)) {
-                wanted.qos = wanted.qos.min(QoS::AtLeastOnce);
-            }
-            let mut codes = if session.local.is_durable() {
-                session.subscribe_durable(&subscriptions).await
-            } else {
-                session.subscribe_transient(&subscriptions).await
-            };
+        // The standard forbids that a QoS 2 delivery moves to another member ([MQTT-4.8.2-4], [MQTT-4.8.2-5]).
+        for wanted in subscriptions.iter_mut().filter(|wanted| is_shared(&wanted.filter)) {
+            wanted.qos = wanted.qos.min(QoS::AtLeastOnce);
+        }
+        let codes = if self.local.is_durable() {
+            self.subscribe_durable(&subscriptions)
+        } else {
+            self.subscribe_transient(&subscriptions)
+        };
+        let bytes = subscriptions.iter().map(|wanted| size_of::<Subscription>() + wanted.filter.as_str().len()).sum();
+        self.complete(bytes, async move {
+            let mut codes = codes.await;
             // SUBACKs are sent in order, so this delays none. Shares are joined and left in the order of the packets.
             if let Some(former) = former {
                 former.cancelled().await;
@@ -204,26 +199,20 @@ impl Session for NodeSession {
             let codes = session.when_leased(codes).await;
             drop(answered);
             codes
-        }
+        })
     }
 
     fn unsubscribe(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
         let session = self.clone();
         let turn = filters.iter().any(|filter| is_shared(filter)).then(|| self.queue.lock().subscribe());
-        async move {
+        let here = self.unsubscribe_transient(&filters);
+        let filters: Vec<Box<str>> = filters.iter().map(|filter| filter.as_str().into()).collect();
+        let existed =
+            if let Some(existed) = here { ready(existed).boxed() } else { self.unsubscribe_durable(filters.clone()) };
+        let bytes = filters.iter().map(|filter| size_of::<Box<str>>() + filter.len()).sum();
+        self.complete(bytes, async move {
             let code = |existed| if existed { ReasonCode::Success } else { ReasonCode::NoSubscriptionExisted };
-            let here = session.unsubscribe_transient(&filters);
-            let filters: Vec<Box<str>> = filters.iter().map(|filter| filter.as_str().into()).collect();
-            let existed = if let Some(existed) = here {
-                existed
-            } else {
-                let (client, owner) = (session.local.client.clone(), session.local.owner);
-                let filters = filters.clone();
-                match session.shard().call(Operation::Unsubscribe { client, owner, filters }).await {
-                    Ok(Outcome::Unsubscribed(existed)) => existed,
-                    _ => std::future::pending().await,
-                }
-            };
+            let existed = existed.await;
             if let Some((Some(former), _)) = &turn {
                 former.cancelled().await;
             }
@@ -232,7 +221,7 @@ impl Session for NodeSession {
             let codes = session.when_leased(codes).await;
             drop(turn);
             codes
-        }
+        })
     }
 
     fn acknowledge_all(&self, packet_ids: &[PacketId]) {
@@ -276,21 +265,16 @@ impl Session for NodeSession {
     }
 
     fn received(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {
-        let session = self.clone();
-        async move {
-            let sequence = match &*session.local.state.lock() {
-                SessionState::Durable(inflight) => inflight.sequence(packet_id).ok_or(false),
-                SessionState::Transient(transient) => Err(transient.is_unacknowledged(packet_id)),
-            };
-            match sequence {
-                Err(known) => known,
-                Ok(sequence) => {
-                    let (client, owner) = (session.local.client.clone(), session.local.owner);
-                    match session.shard().call(Operation::Pubrec { client, owner, sequence }).await {
-                        Ok(Outcome::Known(known)) => session.when_leased(known).await,
-                        _ => std::future::pending().await,
-                    }
-                }
+        let sequence = match &*self.local.state.lock() {
+            SessionState::Durable(inflight) => inflight.sequence(packet_id).ok_or(false),
+            SessionState::Transient(transient) => Err(transient.is_unacknowledged(packet_id)),
+        };
+        match sequence {
+            Err(known) => ready(known).left_future(),
+            Ok(sequence) => {
+                let (session, client, owner) = (self.clone(), self.local.client.clone(), self.local.owner);
+                let known = is_known(self.shard().call(Operation::Pubrec { client, owner, sequence }));
+                async move { session.when_leased(known.await).await }.right_future()
             }
         }
     }
@@ -317,6 +301,18 @@ impl Session for NodeSession {
         }
         // Resent until it is answered, also if nobody waits for that.
         let committed = shard.call(Operation::End(end));
-        (local.has_will || local.is_durable()).then(|| committed.map(drop).boxed())
+        (local.has_will || local.is_durable()).then(|| {
+            let finished = self.queue.lock().finished();
+            committed.then(|_| finished).boxed()
+        })
+    }
+}
+
+/// Waits for the answer of a shard to a PUBREC or PUBREL. Pending forever if the session or the epoch is lost: a packet id may
+/// still be reserved, and after a PUBCOMP the client would use it for a new message, which would count as a repetition.
+async fn is_known(answer: oneshot::Receiver<Outcome>) -> bool {
+    match answer.await {
+        Ok(Outcome::Known(known)) => known,
+        _ => std::future::pending().await,
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use covey_codec::{PacketId, QoS};
+use covey_codec::QoS;
+use covey_core::shard::Outcome;
 use covey_mqtt::budget::{ALLOWANCE, Budget};
 use covey_mqtt::session::Message;
 use tokio::sync::oneshot;
@@ -58,12 +59,23 @@ impl Subscribing {
 pub(super) struct QueuedPublish {
     /// The publish.
     pub(super) message: Message,
-    /// Packet id of a QoS 2 publish; `None` for QoS 0 and 1.
-    pub(super) packet: Option<PacketId>,
+    /// `None` for QoS 0 and 1.
+    pub(super) reservation: Option<Reservation>,
     /// Receives the result.
     pub(super) routed: oneshot::Sender<Routed>,
     /// The SUBSCRIBEs before it. Set by [`PublishQueue::push`].
     pub(super) subscribed: Option<Subscribing>,
+}
+
+/// Reservation of the packet id of a QoS 2 publish.
+#[derive(Debug)]
+pub(super) enum Reservation {
+    /// A transient session has reserved it.
+    New,
+    /// A transient session has received it before, and the client has not released it.
+    Repeated,
+    /// Receives the answer from the shard of a durable session.
+    Requested(oneshot::Receiver<Outcome>),
 }
 
 /// Result of routing a publish: its place in the order is fixed.
@@ -122,6 +134,19 @@ impl PublishQueue {
         self.routing.clone()
     }
 
+    /// Returns a future that resolves when the present publishes are routed and the SUBSCRIBEs are answered, or given up.
+    pub(super) fn finished(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (routed, answered) = (self.routed(), self.subscribed.as_ref().map(|last| last.answered.clone()));
+        async move {
+            if let Some(routed) = routed {
+                routed.cancelled().await;
+            }
+            if let Some(answered) = answered {
+                answered.cancelled().await;
+            }
+        }
+    }
+
     /// Takes the oldest publish.
     pub(super) fn pop(&mut self) -> Option<QueuedPublish> {
         let next = self.waiting.pop_front();
@@ -152,7 +177,7 @@ impl QueuedPublish {
     /// Returns whether its commit must not overlap with that of another publish of the session: it has to wait for
     /// SUBSCRIBEs or for its packet id before it is stored, or is so large that many of them must not be in memory.
     pub(super) fn is_alone(&self) -> bool {
-        (self.packet.is_some() && self.message.retain)
+        (self.reservation.is_some() && self.message.retain)
             || self.subscribed.as_ref().is_some_and(|one| !one.answered.is_cancelled())
             || message::size(&self.message) > MAX_TOGETHER_BYTES
     }
@@ -183,7 +208,9 @@ mod tests {
                 properties: PublishProperties::default(),
             };
             let (routed, _) = oneshot::channel();
-            queue.push(QueuedPublish { message, packet: None, routed, subscribed: None }, &Budget::new(0)).unwrap();
+            queue
+                .push(QueuedPublish { message, reservation: None, routed, subscribed: None }, &Budget::new(0))
+                .unwrap();
         }
         while let Some(publish) = queue.pop() {
             publish.subscribed.unwrap().wait().await;

@@ -1,8 +1,6 @@
 //! Routing of the publishes in a session's queue. What they require is committed for many of them at a time; they are
 //! routed in the order in which they arrived.
 
-use std::future::ready;
-
 use covey_codec::PacketId;
 use covey_core::retained;
 use covey_core::shard::{Once, Operation, Outcome, Publication};
@@ -15,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::local::SessionState;
 use super::node_session::NodeSession;
-use super::publish_queue::{QueuedPublish, Routed};
+use super::publish_queue::{QueuedPublish, Reservation, Routed};
 use crate::channel::reply;
 use crate::publish::Unrouted;
 
@@ -34,14 +32,6 @@ struct Committed {
 
 /// Commits in progress, oldest first. `None` if the epoch ended.
 type Commits = FuturesOrdered<BoxFuture<'static, Option<Committed>>>;
-
-/// Result of reserving a QoS 2 packet id.
-enum Qos2Publish {
-    /// The packet id was received before and not released.
-    Repeated,
-    /// A new publish, with its key for exactly-once delivery if the session is durable.
-    New(Option<Once>),
-}
 
 impl NodeSession {
     /// Routes the waiting publishes until there are none, the epoch ends, or the connection ends while there is no
@@ -66,7 +56,7 @@ impl NodeSession {
                     self.route_all(&mut commits).await?;
                     has_qos2 = false;
                 }
-                has_qos2 |= publish.packet.is_some();
+                has_qos2 |= publish.reservation.is_some();
                 if let Some(subscribed) = &publish.subscribed {
                     subscribed.wait().await;
                 }
@@ -137,22 +127,24 @@ impl NodeSession {
         }
     }
 
-    /// Requests the commits of a publish, in the order of the calls. The future waits for them.
+    /// Requests the commit of a retained message, in the order of the calls. The future waits for it and for the reservation.
     fn commit(&self, publish: QueuedPublish) -> BoxFuture<'static, Option<Committed>> {
-        let QueuedPublish { message, packet, routed, .. } = publish;
+        let QueuedPublish { message, reservation, routed, .. } = publish;
         let mut publication = self.publication(&message);
         let (session, is_empty) = (self.clone(), message.payload.is_empty());
         let store =
             move |publication: &Publication| session.context.retained.store(session.local.epoch, publication, is_empty);
         let local = self.local.clone();
-        let reserved = packet.map(|packet| self.begin_qos2(packet));
         // With a packet id it is stored only after that turned out to be new.
-        let mut stored = (message.retain && packet.is_none()).then(|| store(&publication));
+        let mut stored = (message.retain && reservation.is_none()).then(|| store(&publication));
         Box::pin(async move {
-            if let Some(reserved) = reserved {
-                match reserved.await? {
-                    Qos2Publish::Repeated => return Some(Committed { publish: Err(Routed::Repeated), routed }),
-                    Qos2Publish::New(once) => publication.once = once,
+            match reservation {
+                None | Some(Reservation::New) => {}
+                Some(Reservation::Repeated) => return Some(Committed { publish: Err(Routed::Repeated), routed }),
+                Some(Reservation::Requested(answer)) => {
+                    // Otherwise the outcome is unknown or the session is lost.
+                    let Ok(Outcome::Qos2Begun { number, floor, created_by }) = answer.await else { return None };
+                    publication.once = Some(once(&local.client, created_by, number, floor));
                 }
             }
             if message.retain {
@@ -171,23 +163,14 @@ impl NodeSession {
         })
     }
 
-    /// Reserves the packet id of a QoS 2 publish, in the shard for a durable session. Resolves to `None` if the outcome is
-    /// unknown or the session is lost.
-    fn begin_qos2(&self, packet: PacketId) -> BoxFuture<'static, Option<Qos2Publish>> {
+    /// Reserves the packet id of a QoS 2 publish, in the shard for a durable session. It is called when the publish arrives,
+    /// because the shard refuses a reservation that follows the end of the connection.
+    pub(super) fn reserve(&self, packet: PacketId) -> Reservation {
         if let SessionState::Transient(session) = &mut *self.local.state.lock() {
-            let is_new = session.begin_qos2(packet);
-            return Box::pin(ready(Some(if is_new { Qos2Publish::New(None) } else { Qos2Publish::Repeated })));
+            return if session.begin_qos2(packet) { Reservation::New } else { Reservation::Repeated };
         }
         let (client, owner) = (self.local.client.clone(), self.local.owner);
-        let reserved = self.shard().call(Operation::BeginQos2 { client: client.clone(), owner, packet: packet.get() });
-        Box::pin(async move {
-            match reserved.await.ok()? {
-                Outcome::Qos2Begun { number, floor, created_by } => {
-                    Some(Qos2Publish::New(Some(once(&client, created_by, number, floor))))
-                }
-                _ => None,
-            }
-        })
+        Reservation::Requested(self.shard().call(Operation::BeginQos2 { client, owner, packet: packet.get() }))
     }
 }
 

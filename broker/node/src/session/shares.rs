@@ -45,6 +45,8 @@ pub(super) struct Shares {
     unacknowledged: BTreeMap<PacketId, SharedMessage>,
     /// Number from which the next packet id is derived.
     next: u64,
+    /// Set at the end of the connection. A request may still join or leave a share, but no messages are taken.
+    is_closed: bool,
 }
 
 /// Where a message of a share comes from.
@@ -64,7 +66,12 @@ impl Shares {
         let joined = filters.iter().filter(|filter| is_shared(filter)).cloned().collect();
         // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
         let next = owner.get().wrapping_mul(PACKET_STEP);
-        Self { receive_maximum, joined, unacknowledged: BTreeMap::new(), next }
+        Self { receive_maximum, joined, unacknowledged: BTreeMap::new(), next, is_closed: false }
+    }
+
+    /// Returns whether the connection has ended.
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed
     }
 
     /// Returns how many messages of each share may be unacknowledged.
@@ -116,6 +123,9 @@ impl SessionContext {
     /// Takes messages of all shares of the session for its connection.
     pub(super) fn open_shares(&self, local: &LocalSession) {
         let shares = local.shares.lock();
+        if shares.is_closed {
+            return;
+        }
         for share in &shares.joined {
             self.shard_client_of(share).open_member(share, &local.client, local.owner, shares.window());
         }
@@ -123,7 +133,12 @@ impl SessionContext {
 
     /// Ends the connection's part in all shares. A durable session stays a member.
     pub(super) fn close_shares(&self, local: &LocalSession) {
-        let joined = std::mem::take(&mut local.shares.lock().joined);
+        let joined = {
+            let mut shares = local.shares.lock();
+            shares.is_closed = true;
+            // They stay noted for an UNSUBSCRIBE that is still running.
+            shares.joined.clone()
+        };
         for share in joined {
             let shard = self.shard_client_of(&share);
             shard.close_member(&share, &local.client, local.owner);

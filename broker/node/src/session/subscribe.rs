@@ -1,31 +1,95 @@
 //! SUBSCRIBE and UNSUBSCRIBE of a session, and the retained messages of a transient one.
 
+use std::time::Duration;
+
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, QoS, ReasonCode};
 use covey_core::shard::{self, Operation, Outcome, Publication, Subscribed, WantRetained};
 use covey_core::subscriptions::Options;
 use covey_core::topic::Filter;
 use covey_mqtt::session::{Delivery, Subscription};
-use tokio::sync::oneshot::error::RecvError;
+use futures::future::{BoxFuture, FutureExt as _};
+use tokio::sync::oneshot::{self, error::RecvError};
 
 use super::local::SessionState;
 use super::node_session::NodeSession;
+use crate::channel::reply;
 use crate::publish::{Reading, message};
 use crate::transient::{Admission, Request};
 
+/// Longest time that a SUBSCRIBE or UNSUBSCRIBE goes on after its connection has ended. A shard may have no majority, and a
+/// client that connects again and again must not leave more behind each time.
+const REQUEST_PATIENCE: Duration = Duration::from_secs(10);
+
 impl NodeSession {
+    /// Completes a SUBSCRIBE or UNSUBSCRIBE that holds `bytes`. That of a durable session runs in a task: it joins or leaves
+    /// shares after the session's shard has answered, and the connection may have ended by then. Requests without shares run
+    /// there too, because each passes the turn on to the next. A transient session ends with its connection.
+    pub(super) fn complete(
+        &self,
+        bytes: usize,
+        request: impl Future<Output = Vec<ReasonCode>> + Send + 'static,
+    ) -> BoxFuture<'static, Vec<ReasonCode>> {
+        let request = request.boxed();
+        if !self.local.is_durable() {
+            return request;
+        }
+        let (session, charge) = (self.clone(), self.context.budget.charge(bytes));
+        let (answer, answered) = oneshot::channel();
+        let running = async move {
+            let codes = tokio::select! {
+                biased;
+                codes = request => codes,
+                () = session.until_given_up() => return,
+            };
+            drop(charge);
+            reply(answer, codes);
+        };
+        self.spawn("change of subscriptions", self.context.deferred_ends.track_future(running));
+        Box::pin(async move {
+            let Ok(codes) = answered.await else { return std::future::pending().await };
+            codes
+        })
+    }
+
+    /// Waits until [`REQUEST_PATIENCE`] has passed since the end of the connection.
+    async fn until_given_up(&self) {
+        loop {
+            let taken = self.local.taken.notified();
+            if self.local.shares.lock().is_closed() {
+                break;
+            }
+            taken.await;
+        }
+        tokio::time::sleep(REQUEST_PATIENCE).await;
+    }
+
     /// Commits subscriptions of a durable session. Pending forever if the epoch ended: the connection is being closed
     /// and must not be answered.
-    pub(super) async fn subscribe_durable(&self, wanted: &[Subscription]) -> Vec<ReasonCode> {
+    pub(super) fn subscribe_durable(&self, wanted: &[Subscription]) -> BoxFuture<'static, Vec<ReasonCode>> {
         let subscriptions = wanted.iter().map(to_shard).collect();
         let (client, owner) = (self.local.client.clone(), self.local.owner);
         let count = wanted.len();
-        granted(self.shard().call(Operation::Subscribe { client, owner, subscriptions }).await, count).await
+        let answer = self.shard().call(Operation::Subscribe { client, owner, subscriptions });
+        Box::pin(async move { granted(answer.await, count).await })
     }
 
-    /// Adds subscriptions of a transient session and waits until other nodes know them. Pending forever if the epoch
-    /// ended.
-    pub(super) async fn subscribe_transient(&self, wanted: &[Subscription]) -> Vec<ReasonCode> {
+    /// Removes subscriptions of a durable session. Resolves to whether each existed; pending forever if the session or the
+    /// epoch is lost.
+    pub(super) fn unsubscribe_durable(&self, filters: Vec<Box<str>>) -> BoxFuture<'static, Vec<bool>> {
+        let (client, owner) = (self.local.client.clone(), self.local.owner);
+        let answer = self.shard().call(Operation::Unsubscribe { client, owner, filters });
+        Box::pin(async move {
+            match answer.await {
+                Ok(Outcome::Unsubscribed(existed)) => existed,
+                _ => std::future::pending().await,
+            }
+        })
+    }
+
+    /// Adds subscriptions of a transient session at once. Resolves when other nodes know them; pending forever if the
+    /// epoch ended.
+    pub(super) fn subscribe_transient(&self, wanted: &[Subscription]) -> BoxFuture<'static, Vec<ReasonCode>> {
         let (mut codes, mut change, mut awaited) = (Vec::new(), 0, Vec::new());
         let limit = self.context.config.sessions.max_subscriptions as usize;
         for wanted in wanted {
@@ -50,10 +114,18 @@ impl NodeSession {
             change = change.max(granted.change);
             codes.push(granted_qos(wanted.qos));
         }
-        let known = self.context.known_everywhere(self.local.epoch, change).await;
-        if known.is_err() {
-            return std::future::pending().await;
-        }
+        let session = self.clone();
+        Box::pin(async move {
+            if session.context.known_everywhere(session.local.epoch, change).await.is_err() {
+                return std::future::pending().await;
+            }
+            session.request_retained(awaited);
+            codes
+        })
+    }
+
+    /// Queues requests of a transient session for retained messages, and starts the task that sends them.
+    fn request_retained(&self, awaited: Vec<Request>) {
         let must_start = match &mut *self.local.state.lock() {
             SessionState::Transient(session) => session.queue_requests(awaited),
             SessionState::Durable(_) => false,
@@ -62,7 +134,6 @@ impl NodeSession {
             let session = self.clone();
             self.spawn("retained messages", async move { session.send_retained().await });
         }
-        codes
     }
 
     /// Sends retained messages for the new subscriptions of a transient session, each when the client has room for it.

@@ -7,6 +7,7 @@ mod client;
 mod failover;
 mod full_queue;
 mod hello;
+mod last_requests;
 mod links;
 mod lost_disk;
 mod one_shard;

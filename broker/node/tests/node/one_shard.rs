@@ -1,4 +1,4 @@
-//! Three nodes with one shard and known leaders, and requests of clients with a deadline.
+//! One or three nodes with one shard and known leaders, and requests of clients with a deadline.
 
 use std::time::Duration;
 
@@ -24,6 +24,18 @@ pub(crate) async fn cluster(configure: impl FnOnce(&mut Config)) -> TestCluster 
     until("the versions are known", || (0..3).all(|ordinal| cluster.node(ordinal).is_format_level_current())).await;
     let leaders = [(GroupId::META, 0), (GroupId::RETAINED, 0), (SHARD, 2)];
     join_all(leaders.map(|(group, ordinal)| cluster.lead(group, ordinal))).await;
+    cluster
+}
+
+/// Returns one node that serves.
+pub(crate) async fn single_node() -> TestCluster {
+    let mut cluster = TestCluster::configured(1, |config| {
+        config.cluster.shards = 1;
+        keep_clients(config);
+    })
+    .await;
+    cluster.form().await;
+    cluster.all_serve().await;
     cluster
 }
 

@@ -9,7 +9,7 @@ use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Se
 use futures::FutureExt as _;
 use tokio::time::timeout;
 
-use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take, undisturbed};
+use crate::one_shard::{self, disconnect, keep_clients, publish, single_node, subscribe, take, undisturbed};
 use crate::test_cluster::{TestCluster, filter, message, request, until, within};
 
 const STATE: &str = "device/state";
@@ -20,18 +20,6 @@ fn state(payload: &str) -> Message {
 
 fn device() -> ConnectRequest {
     ConnectRequest { will: Some(state("offline")), ..request("device", 600) }
-}
-
-/// Returns one node that serves.
-async fn single_node() -> TestCluster {
-    let mut cluster = TestCluster::configured(1, |config| {
-        config.cluster.shards = 1;
-        keep_clients(config);
-    })
-    .await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    cluster
 }
 
 /// Returns the retained state.

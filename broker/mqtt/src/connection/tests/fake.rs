@@ -216,9 +216,8 @@ impl Session for FakeSession {
     }
 
     fn unsubscribe(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
-        let (fake, reasons) = (Arc::clone(&self.0), vec![ReasonCode::Success; filters.len()]);
-        // It starts at the first poll, as in the node.
-        async move { fake.answer(Call::Unsubscribe(filters), reasons).await }
+        let reasons = filters.iter().map(|_| ReasonCode::Success).collect();
+        self.0.answer(Call::Unsubscribe(filters), reasons)
     }
 
     fn acknowledge_all(&self, packet_ids: &[PacketId]) {
