@@ -58,7 +58,12 @@ impl NodeSession {
                 }
                 has_qos2 |= publish.reservation.is_some();
                 if let Some(subscribed) = &publish.subscribed {
-                    subscribed.wait().await;
+                    // The SUBSCRIBE may outlive the connection. A publish that went on waiting would follow those of the next one.
+                    tokio::select! {
+                        biased;
+                        () = subscribed.wait() => {}
+                        () = self.local.closed() => {}
+                    }
                 }
                 if publish.message.retain && self.context.retained.window().is_exceeded() {
                     // The publishes before it need no room there.

@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use tokio::time::timeout;
 
 use crate::one_shard::{self, disconnect, keep_clients, publish, single_node, subscribe, take, undisturbed};
-use crate::test_cluster::{TestCluster, filter, message, request, until, within};
+use crate::test_cluster::{TestCluster, filter, message, request, text, until, within};
 
 const STATE: &str = "device/state";
 
@@ -78,6 +78,23 @@ async fn what_a_connection_has_left_on_a_node_without_a_lease_does_not_follow_it
     publish(&other.session, Message { retain: true, ..message("other", "later") }).await;
     assert_eq!(stored(&cluster).await, "new");
     assert_eq!(cluster.counts.unrouted.load(Ordering::Relaxed), 1, "the publish of QoS 0 is counted");
+}
+
+/// On one thread, the queues of the two connections run in the order of their publishes.
+#[tokio::test]
+async fn a_publish_behind_an_unanswered_request_does_not_follow_the_next_connection() {
+    let cluster = single_node().await;
+    let former = cluster.admit(0, request("device", 600)).await;
+    let device = cluster.admit(0, request("device", 600)).await;
+    // The session was taken over, so this is never answered.
+    drop(former.session.unsubscribe(vec![text("$share/workers/jobs")]));
+    let old = former.session.publish(state("old"), None);
+    former.session.end(Ended { drop_will: false, expiry: None });
+    drop(former.events);
+    assert_ne!(publish(&device.session, state("new")).await, Published::QuotaExceeded);
+    // It gets no answer if it was dropped during a lapse of the lease.
+    timeout(Duration::from_secs(10), old).await.ok();
+    assert_eq!(stored(&cluster).await, "new");
 }
 
 /// On one thread, the publish is still queued when the connection ends.
