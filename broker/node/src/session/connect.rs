@@ -70,6 +70,10 @@ impl Sessions for NodeSessions {
         }
         let connected = self.open(&request, &claimed, epoch, connection);
         if context.lease.until_valid(epoch).await.is_err() {
+            // `open` may have registered the session in the next epoch, and no connection will end it.
+            let session = &connected.session;
+            session.shard().let_go(&session.local.client, session.local.owner);
+            context.close_shares(&session.local);
             return Err(ReasonCode::ServerUnavailable);
         }
         Ok(connected)

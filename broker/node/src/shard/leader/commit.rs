@@ -22,6 +22,8 @@ impl Leader {
                 Waiter::Call { link, id } => send(term, link, FromShard::Answer { id, outcome }),
                 Waiter::Enqueue { link, number } => send(term, link, FromShard::Enqueued { number, outcome }),
                 Waiter::Subscribe { link, id, client, owner, filters } => {
+                    // The operation may be a `Join` that a later connection of the client has overtaken.
+                    term.shares.open_waiting(&client, &self.replica.state.lock());
                     let retained = awaited(term, &client, owner, &filters, &outcome);
                     term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
                 }

@@ -62,8 +62,6 @@ const RESUME_DELAY: Duration = Duration::from_millis(5);
 const REENTRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a node that does not lead the shard checks that it still has a replica.
 const UNLOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// Most expired messages of a share that one operation removes.
-const EXPIRED_PER_OPERATION: usize = 1000;
 
 /// The task of one shard's leader.
 pub(crate) struct Leader {
@@ -125,7 +123,7 @@ struct Term {
     wills: Wills,
     /// When the first of the collected acknowledgements arrived; `None` if there are none.
     acknowledged_since: Option<tokio::time::Instant>,
-    /// When deliveries are resumed whose messages could not be read; `None` if there are none.
+    /// When deliveries are resumed that were postponed, of sessions and of shares; `None` if there are none.
     resume_at: Option<tokio::time::Instant>,
 }
 
@@ -242,7 +240,7 @@ impl Leader {
             0 => {}
             count => self.context.on_expired(count),
         }
-        if term.resume_at.is_none() && term.deliveries.has_postponed() {
+        if term.resume_at.is_none() && (term.deliveries.has_postponed() || term.shares.has_postponed()) {
             term.resume_at = Some(tokio::time::Instant::now() + RESUME_DELAY);
         }
         let is_due = |since: tokio::time::Instant| since.elapsed() >= ACK_COALESCE_DELAY;
@@ -256,6 +254,7 @@ impl Leader {
 
     fn resume_deliveries(&self, term: &mut Term) {
         term.resume_at = None;
+        term.shares.resume();
         let output = term.deliveries.resume(&self.replica.state.lock(), &term.bodies);
         note_acknowledged(term);
         send_all(term, output);
@@ -283,10 +282,8 @@ impl Leader {
             };
             for (share, sequences) in handed.expired {
                 self.context.on_expired(sequences.len() as u64);
-                for part in sequences.chunks(EXPIRED_PER_OPERATION) {
-                    let (client, sequences) = (Box::default(), part.to_vec());
-                    term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
-                }
+                let client = Box::default();
+                term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
             }
             send_all(term, handed.output);
         }

@@ -22,6 +22,8 @@ use crate::shard::wire::{FromShard, HeldMember, Item, SharedDelivery};
 const REPORT_TIME: Duration = Duration::from_millis(500);
 /// Bytes of unacknowledged deliveries, per message of the window, from which on a member gets nothing more.
 const BYTES_PER_MESSAGE: usize = 32 << 10;
+/// Most expired messages of a share that are read in one turn of the leader, and removed by one operation.
+const EXPIRED_PER_TURN: usize = 1000;
 
 /// A connection that takes messages of a share.
 #[derive(Debug)]
@@ -76,11 +78,16 @@ enum Reports {
 }
 
 /// Handing out the messages of all shares, in one term.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Shares {
     handouts: HashMap<ShareId, Handout>,
     /// Shares with new messages or new room.
     due: BTreeSet<ShareId>,
+    /// Shares that have reached [`EXPIRED_PER_TURN`] and wait for [`resume`](Self::resume).
+    postponed: BTreeSet<ShareId>,
+    /// Connections whose session has the filter of a share but is no member, by client id. The `Join` of a former
+    /// connection may still be on its way. An entry ends with its connection or its link.
+    waiting: HashMap<Box<str>, Vec<(LinkId, HeldMember)>>,
     /// When the awaited reports are complete; `None` if none are awaited, or the leader does not serve yet.
     reports_end: Option<Instant>,
 }
@@ -94,6 +101,13 @@ pub(super) struct Handed {
     pub(super) expired: BTreeMap<ShareId, Vec<InboxSeq>>,
 }
 
+impl Handed {
+    /// Returns whether the share has reached [`EXPIRED_PER_TURN`].
+    fn is_at_limit(&self, id: ShareId) -> bool {
+        self.expired.get(&id).is_some_and(|expired| expired.len() >= EXPIRED_PER_TURN)
+    }
+}
+
 /// Returns the delivery for a slot, with the DUP flag that is given; `None` if the message has expired, an error if it
 /// cannot be read at present.
 pub(super) trait Read: Fn(InboxSeq, &Slot, bool) -> Result<Option<Item>, ()> {}
@@ -104,7 +118,7 @@ impl Shares {
     /// Begins a term with the shares that former leaders have served.
     pub(super) fn new(state: &ShardState) -> Self {
         let inherited = |(id, _)| (id, Handout { awaits: Reports::OfAll, ..Handout::default() });
-        Self { handouts: state.shares().map(inherited).collect(), due: BTreeSet::new(), reports_end: None }
+        Self { handouts: state.shares().map(inherited).collect(), ..Self::default() }
     }
 
     /// Begins to wait for the reports: the nodes are served from now on.
@@ -136,13 +150,16 @@ impl Shares {
         }
     }
 
-    /// Lets a connection take messages, or changes its window. Does nothing if the client is no member, or a later
-    /// connection of it is known.
+    /// Lets a connection take messages, or changes its window. Does nothing if a later connection of the client is known.
+    /// If the client is no member, the connection waits for [`open_waiting`](Self::open_waiting).
     pub(super) fn open(&mut self, link: LinkId, held: HeldMember, state: &ShardState) {
+        self.stop_waiting(&held.share, &held.client, held.owner);
         let found = state.share_of(&held.share).filter(|(_, share)| share.members.contains_key(&held.client));
         let Some((id, share)) = found else {
-            // Its SUBSCRIBE got no answer, so the client does not count on it.
             info!(client_id = %held.client, filter = %held.share, "the session is no member of its shared subscription");
+            // Its report would be out of date by the time it is a member.
+            let held = HeldMember { number: None, unacknowledged: BTreeSet::new(), ..held };
+            self.waiting.entry(held.client.clone()).or_default().push((link, held));
             return;
         };
         let handout = self.handouts.entry(id).or_default();
@@ -150,8 +167,25 @@ impl Shares {
         self.due.insert(id);
     }
 
+    /// Lets the waiting connections of a client take messages of the shares that it has joined since.
+    pub(super) fn open_waiting(&mut self, client: &str, state: &ShardState) {
+        for (link, held) in self.waiting.remove(client).unwrap_or_default() {
+            self.open(link, held, state);
+        }
+    }
+
+    /// Forgets that a connection waits to become a member of a share.
+    fn stop_waiting(&mut self, share: &str, client: &str, owner: OwnerEpoch) {
+        let Some(waiting) = self.waiting.get_mut(client) else { return };
+        waiting.retain(|(_, held)| held.owner != owner || *held.share != *share);
+        if waiting.is_empty() {
+            self.waiting.remove(client);
+        }
+    }
+
     /// Ends a connection's part in a share.
     pub(super) fn close(&mut self, share: &str, client: &str, owner: OwnerEpoch, state: &ShardState) {
+        self.stop_waiting(share, client, owner);
         let Some((id, _)) = state.share_of(share) else { return };
         let Some(handout) = self.handouts.get_mut(&id) else { return };
         if handout.takers.get(client).is_some_and(|taker| taker.owner == owner) {
@@ -163,6 +197,10 @@ impl Shares {
     /// Ends the part of all connections behind a link that has ended. Their messages go to others after [`REPORT_TIME`],
     /// unless the node is back by then and reports them.
     pub(super) fn drop_link(&mut self, link: LinkId) {
+        self.waiting.retain(|_, waiting| {
+            waiting.retain(|(over, _)| *over != link);
+            !waiting.is_empty()
+        });
         for handout in self.handouts.values_mut() {
             let gone = handout.takers.iter().filter(|(_, taker)| taker.link == link);
             let gone: Vec<Arc<str>> = gone.map(|(client, _)| client.clone()).collect();
@@ -211,8 +249,18 @@ impl Shares {
         !self.due.is_empty()
     }
 
-    /// Gives messages to members until there are no more messages or no more room. `read` returns the delivery for a slot,
-    /// as [`item`](super::delivery::item) does.
+    /// Returns whether shares wait for [`resume`](Self::resume).
+    pub(super) fn has_postponed(&self) -> bool {
+        !self.postponed.is_empty()
+    }
+
+    /// Lets [`hand_out`](Self::hand_out) continue with the shares that it has postponed.
+    pub(super) fn resume(&mut self) {
+        self.due.append(&mut self.postponed);
+    }
+
+    /// Gives messages to members until there are no more messages or no more room. A share with many expired messages is
+    /// postponed. `read` returns the delivery for a slot, as [`item`](super::delivery::item) does.
     pub(super) fn hand_out(&mut self, state: &ShardState, read: impl Read) -> Handed {
         let mut handed = Handed::default();
         for id in std::mem::take(&mut self.due) {
@@ -222,6 +270,9 @@ impl Shares {
             };
             if let Some(handout) = self.handouts.get_mut(&id).filter(|handout| handout.awaits < Reports::OfAll) {
                 handout.hand_out(id, share, &mut handed, &read);
+            }
+            if handed.is_at_limit(id) {
+                self.postponed.insert(id);
             }
         }
         handed
@@ -341,7 +392,8 @@ impl Handout {
     /// Gives messages to members with room.
     fn hand_out(&mut self, id: ShareId, share: &Share, handed: &mut Handed, read: &impl Read) {
         let mut deliveries: BTreeMap<Arc<str>, Vec<Item>> = BTreeMap::new();
-        while let Some(client) = self.next_with_room()
+        while !handed.is_at_limit(id)
+            && let Some(client) = self.next_with_room()
             && let Some((sequence, slot, dup)) = self.next_message(&share.inbox)
         {
             let Some(options) = share.members.get(&*client).map(|member| member.options) else {

@@ -20,16 +20,21 @@ impl World {
         let shares = Shares::new(&state);
         let mut world = Self { state, shares, published: 0 };
         for (client, options) in members {
-            world.apply(Operation::Join(Join {
-                share: SHARE.into(),
-                client: (*client).into(),
-                owner: OwnerEpoch::FIRST,
-                bound_to: None,
-                options: *options,
-                limits: Limits { messages: 1000, bytes: 1 << 20, subscriptions: 10 },
-            }));
+            world.join(client, *options);
         }
         world
+    }
+
+    fn join(&mut self, client: &str, options: Options) {
+        self.apply(Operation::Join(Join {
+            share: SHARE.into(),
+            client: client.into(),
+            owner: OwnerEpoch::FIRST,
+            bound_to: None,
+            options,
+            limits: Limits { messages: 2000, bytes: 1 << 24, subscriptions: 10 },
+        }));
+        self.shares.open_waiting(client, &self.state);
     }
 
     fn apply(&mut self, operation: Operation) {
@@ -195,6 +200,37 @@ fn members_that_come_and_go_leave_nothing_behind() {
     }
     let id = world.id();
     assert!(world.shares.handouts[&id].turn.len() < 30);
+}
+
+#[test]
+fn a_connection_that_overtakes_its_join_gets_messages_unless_it_has_ended() {
+    let mut world = World::new(&members());
+    for (client, link) in [("stays", 1), ("closes", 1), ("unlinked", 2)] {
+        world.open(client, link, 9, &[]);
+    }
+    world.shares.close(SHARE, "closes", OwnerEpoch::FIRST, &world.state);
+    world.shares.drop_link(2);
+    assert_eq!(world.shares.waiting.len(), 1);
+    for client in ["stays", "closes", "unlinked"] {
+        world.join(client, options(QoS::AtLeastOnce));
+    }
+    world.publish(2);
+    assert_eq!(world.hand_out(), [to("stays", 0, false), to("stays", 1, false)]);
+    assert!(world.shares.waiting.is_empty());
+}
+
+#[test]
+fn a_backlog_of_expired_messages_is_read_in_several_turns() {
+    let mut world = World::new(&members());
+    world.open("one", 1, 9, &[]);
+    world.publish(EXPIRED_PER_TURN as u64 + 1);
+    for (count, is_postponed) in [(EXPIRED_PER_TURN, true), (1, false)] {
+        let handed = world.shares.hand_out(&world.state, |_: InboxSeq, _: &Slot, _: bool| Ok(None));
+        assert_eq!(handed.expired[&world.id()].len(), count);
+        assert!(!world.shares.is_due(), "the turn ends");
+        assert_eq!(world.shares.has_postponed(), is_postponed);
+        world.shares.resume();
+    }
 }
 
 #[test]
