@@ -20,6 +20,9 @@ use crate::window::window;
 pub(super) const MAX_WINDOW: u16 = 128;
 /// Bytes of unacknowledged deliveries of one session from which on nothing more is sent.
 const MAX_UNACKNOWLEDGED_BYTES: usize = 1 << 20;
+/// Budget for expired messages between two calls of [`Deliveries::resume`]. A message costs 1, and 1 more per 4 KiB. They take no
+/// room in a window, so without it a client that returns would have its whole inbox read in one turn, under the lock of the state.
+const EXPIRED_BUDGET: u64 = 1024;
 
 /// A session whose holder receives deliveries over a link.
 #[derive(Debug)]
@@ -64,6 +67,8 @@ pub(super) struct Deliveries {
     now: u64,
     /// Messages that were found expired since [`take_expired`](Self::take_expired).
     expired: u64,
+    /// Used part of [`EXPIRED_BUDGET`].
+    expired_cost: u64,
 }
 
 /// A frame for a link.
@@ -148,8 +153,9 @@ impl Deliveries {
         !self.postponed.is_empty()
     }
 
-    /// Returns deliveries of the sessions whose next message could not be read, as far as that is possible now.
+    /// Returns deliveries of the sessions whose next message could not be read or was not looked at, as far as that is possible now.
     pub(super) fn resume(&mut self, state: &ShardState, bodies: &impl ReadBody) -> Vec<Output> {
+        self.expired_cost = 0;
         let mut output = Vec::new();
         for id in std::mem::take(&mut self.postponed) {
             if let Some(outgoing) = self.sessions.get_mut(&id) {
@@ -212,13 +218,14 @@ impl Deliveries {
         if session.profile.owner != outgoing.owner {
             return Vec::new();
         }
-        let (mut items, mut expired) = (Vec::new(), Vec::new());
+        let (mut items, mut expired, mut is_cut_short) = (Vec::new(), Vec::new(), false);
         let bodies = &Within { window: &outgoing.read_window, bodies };
         for (sequence, slot) in session.inbox.from(outgoing.next) {
             let oldest = outgoing.unacknowledged.first_key_value().map_or(sequence, |(oldest, _)| *oldest);
             // Packet ids repeat after `PACKET_IDS` sequence numbers: the id of an unacknowledged delivery must not be used
             // again.
-            if outgoing.unacknowledged.len() >= outgoing.window
+            if is_cut_short
+                || outgoing.unacknowledged.len() >= outgoing.window
                 || outgoing.bytes >= MAX_UNACKNOWLEDGED_BYTES
                 || sequence.since(oldest) >= PACKET_IDS
             {
@@ -236,17 +243,20 @@ impl Deliveries {
                     items.push(item);
                 }
                 // The message expired.
-                Ok(None) => expired.push(sequence),
+                Ok(None) => {
+                    expired.push(sequence);
+                    self.expired_cost += 1 + u64::from(slot.size) / 4096;
+                    is_cut_short = self.expired_cost >= EXPIRED_BUDGET;
+                }
                 // The link has no room, or the body's row is not readable yet.
                 Err(()) => {
                     outgoing.next = sequence;
-                    if !outgoing.is_postponed {
-                        outgoing.is_postponed = true;
-                        self.postponed.push_back(id);
-                    }
-                    break;
+                    is_cut_short = true;
                 }
             }
+        }
+        if is_cut_short && !std::mem::replace(&mut outgoing.is_postponed, true) {
+            self.postponed.push_back(id);
         }
         self.expired += expired.len() as u64;
         if !expired.is_empty() {

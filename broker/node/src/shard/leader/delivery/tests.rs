@@ -157,6 +157,19 @@ fn what_was_sent_is_sent_again_also_if_it_has_expired_4_4_0_1() {
 }
 
 #[test]
+fn a_long_run_of_expired_messages_is_skipped_over_several_turns() {
+    let mut world = World::new(1);
+    let first = world.publish(1 + EXPIRED_BUDGET + 10, Some(10));
+    assert_eq!(world.publish(1, None), []);
+    world.deliveries.advance(11_000);
+    assert_eq!(world.acknowledge(&first), []);
+    assert_eq!(world.deliveries.take_expired(), EXPIRED_BUDGET);
+    assert_eq!(flags(&items(world.deliveries.resume(&world.state, &NoRows))), [(EXPIRED_BUDGET + 11, false)]);
+    assert_eq!(world.deliveries.take_expired(), 10);
+    assert!(!world.deliveries.has_postponed());
+}
+
+#[test]
 fn a_new_leader_completes_the_expired_qos_2_deliveries_that_may_have_begun_4_3_3_7() {
     let mut world = World { qos: QoS::ExactlyOnce, ..World::new(MAX_WINDOW) };
     let begun = world.publish(200, Some(10));
