@@ -49,3 +49,31 @@ pub(crate) fn charge_qos0(window: &Budget, body: Bytes, frames: usize) -> Bytes 
 pub(crate) fn admit_qos0(window: &Budget, body: Bytes, frames: usize) -> Result<Bytes, Dropped> {
     if window.is_exceeded() { Err(Dropped::WindowFull) } else { Ok(charge_qos0(window, body, frames)) }
 }
+
+/// Like [`admit_qos0`], for a body that may count in the window of its sender. It is copied: a clone would count there until
+/// the receiver has taken it, and one slow receiver would stop the sender's messages for all others.
+///
+/// # Errors
+/// Returns [`Dropped::WindowFull`].
+pub(crate) fn forward_qos0(window: &Budget, body: &[u8], frames: usize) -> Result<Bytes, Dropped> {
+    if window.is_exceeded() {
+        return Err(Dropped::WindowFull);
+    }
+    Ok(charge_qos0(window, Bytes::copy_from_slice(body), frames))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receiver_that_takes_nothing_fills_its_own_window_and_not_that_of_the_sender() {
+        let (sender, receiver) = (window(), window());
+        let forward = |_| {
+            let body = admit_qos0(&sender, vec![0; 1 << 20].into(), 1).unwrap();
+            forward_qos0(&receiver, &body, 1).ok()
+        };
+        let waiting: Vec<Bytes> = (0..10).filter_map(forward).collect();
+        assert_eq!((waiting.len(), sender.used()), (8, 0));
+    }
+}

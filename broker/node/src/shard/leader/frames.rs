@@ -2,7 +2,6 @@
 
 use std::mem::take;
 
-use bytes::Bytes;
 use covey_codec::topic::{is_shared, split_shared};
 use covey_core::shard::{Claim, End, Enqueue, Operation, Publication, Qos0Receivers, Session, WantRetained};
 use covey_types::{NodeEpoch, NodeId, OwnerEpoch};
@@ -13,7 +12,7 @@ use super::{Leader, Term, drop_link, flush_acknowledgements, note_acknowledged, 
 use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
 use crate::shard::wire::{Acknowledgement, FromShard, HeldSession, ToShard};
-use crate::window::{admit_qos0, frames_for};
+use crate::window::{forward_qos0, frames_for};
 
 impl Leader {
     pub(super) fn on_frame(&self, term: &mut Term, link: LinkId, frame: ToShard) {
@@ -58,7 +57,7 @@ impl Leader {
         for of_link in receivers.chunk_by_mut(|one, other| one.link == other.link) {
             let Some(link) = of_link.first().and_then(|receiver| term.links.get(&receiver.link)) else { continue };
             let frames = of_link.iter().map(|receiver| frames_for(&receiver.identifiers)).sum();
-            let Ok(body) = admit_qos0(&link.qos0_window, message.body.clone(), frames) else {
+            let Ok(body) = forward_qos0(&link.qos0_window, message.body, frames) else {
                 (0..of_link.len()).for_each(|_| self.context.on_overrun());
                 continue;
             };
@@ -168,7 +167,7 @@ struct Qos0<'a> {
     retain: bool,
     receivers: Qos0Receivers,
     expiry: Option<u32>,
-    body: &'a Bytes,
+    body: &'a [u8],
 }
 
 /// A connection that gets a message at QoS 0.
