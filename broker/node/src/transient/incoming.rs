@@ -23,6 +23,15 @@ pub(crate) type Deliver = Arc<dyn Fn(Publication) -> u32 + Send + Sync>;
 /// Per sender, its epoch and the number of the last message received.
 type Received = HashMap<NodeId, (NodeEpoch, u64)>;
 
+/// The streams of one sender. It has given up a stream before it opens the next, but what it wrote may still arrive.
+#[derive(Debug, Default)]
+struct Streams {
+    /// Number of the last stream, in the order of the hellos.
+    accepted: u64,
+    /// Number of the newest stream that has brought a QoS 0 message.
+    delivering: u64,
+}
+
 /// State of the accepted streams within one epoch of this node.
 pub(crate) struct Incoming {
     /// Subscriptions of the sessions here.
@@ -31,6 +40,8 @@ pub(crate) struct Incoming {
     deliver: Deliver,
     /// Numbers of the senders.
     received: Mutex<Received>,
+    /// Streams by sender. Each has its own lock, so that QoS 0 messages of different senders are delivered in parallel.
+    streams: Mutex<HashMap<NodeId, Arc<Mutex<Streams>>>>,
     /// Per node, the change of the filters up to which it knows them.
     known: watch::Sender<HashMap<NodeId, u64>>,
     /// Cancelled when the present epoch ends, which ends its streams.
@@ -49,6 +60,7 @@ impl Incoming {
             filters,
             deliver,
             received: Mutex::default(),
+            streams: Mutex::default(),
             known: watch::channel(HashMap::new()).0,
             over: Mutex::default(),
         })
@@ -103,6 +115,12 @@ impl Incoming {
             }
             entry.1
         };
+        let streams = self.streams.lock().entry(node).or_default().clone();
+        let stream = {
+            let mut streams = streams.lock();
+            streams.accepted += 1;
+            streams.accepted
+        };
         self.filters.follow(received, out.clone());
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
         while let Some(frame) = frames.next().await {
@@ -115,9 +133,7 @@ impl Incoming {
                     let matched = self.receive(node, epoch, *numbered, over)?;
                     answer(&out, &FromTransient::Receipt { number, matched })?;
                 }
-                ToTransient::Qos0(message) => {
-                    (self.deliver)(message);
-                }
+                ToTransient::Qos0(message) => self.receive_qos0(&streams, stream, message)?,
                 ToTransient::Sync(id) => answer(&out, &FromTransient::Synced(id))?,
                 ToTransient::Known(change) => self.known.send_modify(|known| {
                     if !over.is_cancelled() {
@@ -152,6 +168,19 @@ impl Incoming {
         }
         entry.1 = number;
         Ok((self.deliver)(message))
+    }
+
+    /// Delivers a QoS 0 message. Fails if a later stream has brought one, which this message must not follow
+    /// ([MQTT-4.6.0-5]).
+    fn receive_qos0(&self, streams: &Mutex<Streams>, stream: u64, message: Publication) -> Result<(), Status> {
+        // Locked during the delivery, or a message of the next stream could overtake this one.
+        let mut streams = streams.lock();
+        if stream < streams.delivering {
+            return Err(Status::cancelled("a later stream has replaced this one"));
+        }
+        streams.delivering = stream;
+        (self.deliver)(message);
+        Ok(())
     }
 
     /// Locks the numbers of the received messages. Fails if they belong to a later epoch than `over` does.
