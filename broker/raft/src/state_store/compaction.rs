@@ -2,6 +2,7 @@
 //!
 //! Leveled compaction keeps reads fast, but it frees the space of a deleted row only when later writes push the deletion down to it. A
 //! volume that is nearly full takes no such writes. Therefore all tables are also written again once at most half of them is in use.
+//! The same happens once deletions have large indexes: the tree counts only compressed rows, so it would not push long keys down.
 //! A compaction needs room beside its input, and waits while the volume lacks it.
 
 use std::time::Duration;
@@ -14,6 +15,8 @@ use crate::types::StoreError;
 
 /// Bytes of deleted rows that are not worth a full compaction.
 const SMALL_BYTES: u64 = 2 << 20;
+/// Bytes of the indexes of tables with deletions from which a full compaction is due at once. The tree reads an index into memory.
+const DELETION_INDEX_BYTES: u64 = 32 << 20;
 /// Most bytes that a leveled step writes.
 const STEP_BYTES: u64 = 512 << 20;
 /// Bytes that a compaction leaves free for the log and for checkpoints.
@@ -34,8 +37,12 @@ impl Compaction {
     /// Does what is due, and returns whether nothing is left. `row_bytes` is the estimated size of the rows that are in use.
     pub(super) fn run(&mut self, tables: &Tables, row_bytes: Option<u64>) -> Result<bool, StoreError> {
         let mut is_done = true;
-        if let Some(row_bytes) = row_bytes.filter(|row_bytes| tables.bytes() >= 2 * row_bytes + SMALL_BYTES) {
-            is_done = self.last_full.is_none_or(|(end, pause)| end.elapsed() >= pause) && has_room(tables, row_bytes);
+        let is_urgent = tables.deletion_index_bytes() >= DELETION_INDEX_BYTES;
+        if let Some(row_bytes) =
+            row_bytes.filter(|row_bytes| is_urgent || tables.bytes() >= 2 * row_bytes + SMALL_BYTES)
+        {
+            let may_begin = is_urgent || self.last_full.is_none_or(|(end, pause)| end.elapsed() >= pause);
+            is_done = may_begin && has_room(tables, row_bytes);
             if is_done {
                 let began = Instant::now();
                 tables.compact_all()?;
@@ -43,7 +50,7 @@ impl Compaction {
             }
         }
         for _ in 0..STEPS_PER_TURN {
-            if !has_room(tables, tables.bytes().min(STEP_BYTES)) {
+            if !has_room(tables, (tables.bytes() + tables.index_bytes()).min(STEP_BYTES)) {
                 break;
             }
             if !tables.compact_step()? {

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use lsm_tree::compaction::Leveled;
-use lsm_tree::{AbstractTree as _, AnyTree, Config, DescriptorTable, Guard, KvPair, SeqNo, SequenceNumberCounter};
+use lsm_tree::{
+    AbstractTree as _, AnyTree, Config, DescriptorTable, Guard, KvPair, SeqNo, SequenceNumberCounter, Table,
+};
 use parking_lot::Mutex;
 
 use super::{Applied, StateStore, stored_row};
@@ -120,9 +122,19 @@ impl Tables {
         Ok(View { applied, stored, tables: self })
     }
 
-    /// Returns the bytes of all tables.
+    /// Returns the bytes of the compressed rows of all tables, without the indexes.
     pub(super) fn bytes(&self) -> u64 {
         self.tree.disk_space()
+    }
+
+    /// Returns the bytes of the indexes of all tables.
+    pub(super) fn index_bytes(&self) -> u64 {
+        self.tree.current_version().iter_tables().map(index_bytes).sum()
+    }
+
+    /// Returns the bytes of the indexes of the tables that have deletions. A full compaction leaves no such table.
+    pub(super) fn deletion_index_bytes(&self) -> u64 {
+        self.tree.current_version().iter_tables().filter(|table| table.tombstone_count() > 0).map(index_bytes).sum()
     }
 
     /// Merges earlier writes if they have outrun the compactions: a read may have to look into each of them.
@@ -159,6 +171,11 @@ impl Drop for Tables {
             tracing::warn!(dir = %self.dir.display(), %error, "failed to remove unused rows; the next start removes them");
         }
     }
+}
+
+/// Returns the bytes of the index of a table. It has the last key of each block, uncompressed, and a long key always ends its block.
+fn index_bytes(table: &Table) -> u64 {
+    u64::from(table.regions.tli.size()) + table.regions.index.map_or(0, |partitions| u64::from(partitions.size()))
 }
 
 /// The state of a group at one checkpoint. It yields all rows in key order, except that keys of 65,535 bytes or more come last.

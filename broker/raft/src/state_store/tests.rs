@@ -156,6 +156,21 @@ fn deleted_rows_give_their_space_back_but_a_view_keeps_them() {
     assert!(stored(&group).len() == 2 && !group.wants_compaction());
 }
 
+/// The keys take 36 MB in the index of their table, and less than 1 MiB in its compressed rows.
+#[test]
+fn deletions_of_long_keys_give_their_space_back_also_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    write(&group, 1, |rows| rows.add("a", "1"));
+    write(&group, 2, |rows| (0..600_u16).for_each(|number| rows.delete(number.to_be_bytes().repeat(30_000))));
+    drop(group);
+    let group = open(dir.path());
+    group.note_loaded(Some(2));
+    group.compact().unwrap();
+    assert!(size(dir.path()) < MIB, "{}", size(dir.path()));
+    assert_eq!(stored(&group), [("a".into(), "1".into())]);
+}
+
 #[test]
 fn a_snapshot_counts_only_once_it_is_installed() {
     let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
