@@ -134,6 +134,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let node = Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build();
         spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal }, identity.incarnation());
         let membership = Membership::new(node.clone(), identity, pool);
+        membership.resume_formation();
         node.tasks.spawn_lasting("membership", membership.clone().run());
         node.tasks.spawn_lasting("hellos", membership.clone().repeat_hellos());
         node.tasks.spawn_lasting("handover", membership.clone().hand_over_when_cut_off());

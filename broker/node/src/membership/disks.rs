@@ -14,13 +14,14 @@ use std::path::Path;
 use covey_contract::proto::LogPosition;
 use covey_log::segment::Position;
 use covey_types::NodeId;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 /// Name of the file in the data directory: CRC-32C of the rest (little-endian), then the disks in postcard.
 const FILE: &str = "disks";
 /// Permissions of the file, before the umask.
-const MODE: u32 = 0o666;
+pub(super) const MODE: u32 = 0o666;
 
 /// State of a node's disk, as its process has said last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,15 +131,17 @@ pub(super) fn save(dir: &Path, content: &[u8]) -> io::Result<()> {
     covey_log::fs::replace(&dir.join(FILE), content, MODE)
 }
 
-fn encode(known: &BTreeMap<NodeId, Disk>) -> Vec<u8> {
-    let disks = covey_core::encode(known);
-    [crc32c::crc32c(&disks).to_le_bytes().as_slice(), &disks].concat()
+/// Returns the content of a file with one value for each node: the checksum, then the map in postcard.
+pub(super) fn encode<T: Serialize>(nodes: &BTreeMap<NodeId, T>) -> Vec<u8> {
+    let nodes = covey_core::encode(nodes);
+    [crc32c::crc32c(&nodes).to_le_bytes().as_slice(), &nodes].concat()
 }
 
-fn decode(bytes: &[u8]) -> Option<BTreeMap<NodeId, Disk>> {
-    let (checksum, disks) = bytes.split_first_chunk()?;
-    let is_intact = u32::from_le_bytes(*checksum) == crc32c::crc32c(disks);
-    is_intact.then(|| postcard::from_bytes(disks).ok()).flatten()
+/// Reverses [`encode`]; `None` if the content is damaged.
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<BTreeMap<NodeId, T>> {
+    let (checksum, nodes) = bytes.split_first_chunk()?;
+    let is_intact = u32::from_le_bytes(*checksum) == crc32c::crc32c(nodes);
+    is_intact.then(|| postcard::from_bytes(nodes).ok()).flatten()
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use covey_contract::{names, proto};
@@ -17,6 +18,7 @@ use tracing::warn;
 use uuid::Uuid;
 
 use super::disks::{self, Disk, Disks};
+use super::form::{self, FirstMembers};
 
 /// Reason why this process must end, as another node has said.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,8 +96,21 @@ impl Identity {
         self.disk.lock().release();
     }
 
-    pub(super) fn bind(&self, cluster: Uuid) -> Result<(), covey_log::marker::Error> {
-        self.disk.lock().bind(cluster)
+    /// Returns the path of the data directory.
+    pub(super) fn dir(&self) -> PathBuf {
+        self.disk.lock().path().to_owned()
+    }
+
+    /// Assigns the data directory to a cluster for good; `first` is `None` if the node joins. Returns `false`, and changes
+    /// nothing, if the directory belongs to that cluster already.
+    pub(super) fn bind(&self, cluster: Uuid, first: Option<&FirstMembers>) -> Result<bool, covey_log::marker::Error> {
+        let mut disk = self.disk.lock();
+        let is_fresh = disk.marker().cluster_id.is_none();
+        if is_fresh {
+            form::store(disk.path(), first)?;
+        }
+        disk.bind(cluster)?;
+        Ok(is_fresh)
     }
 
     fn cluster_text(&self) -> String {
@@ -168,7 +183,7 @@ impl Identity {
     /// Writes down what is known about the disks of the members, if it has changed. Blocks.
     pub(super) fn save_disks(&self, members: &BTreeSet<NodeId>) -> io::Result<()> {
         let changes = self.disks.lock().take_changes(members);
-        let dir = self.disk.lock().path().to_owned();
+        let dir = self.dir();
         let saved = changes.map_or(Ok(()), |content| disks::save(&dir, &content));
         saved.inspect_err(|_| self.disks.lock().not_saved())
     }

@@ -30,6 +30,10 @@ impl Membership {
                 if ask.is_some() { "does not lead the meta group" } else { "is not in touch with a majority" };
             return proto::JoinReply { ask: ask.map(Ordinal::get), ..refuse(refused) };
         }
+        // Without the first members in meta, the new node would be the only member, and the leaders would make it the only voter.
+        if self.node.meta.state.read().header().cluster.is_none() {
+            return refuse("has not formed the cluster yet");
+        }
         if let Some(reason) = self.objection(join).await {
             return refuse(&reason);
         }
@@ -90,8 +94,8 @@ impl Membership {
                     break;
                 };
                 if let (true, Ok(cluster)) = (reply.refused.is_empty(), Uuid::parse_str(&reply.cluster_id)) {
-                    match self.identity.bind(cluster) {
-                        Ok(()) => info!(%cluster, "joined"),
+                    match self.identity.bind(cluster, None) {
+                        Ok(_) => info!(%cluster, "joined"),
                         Err(error) => warn!(%error, "failed to join"),
                     }
                     return;

@@ -5,6 +5,7 @@
 mod bounds;
 mod client;
 mod failover;
+mod formation;
 mod full_queue;
 mod hello;
 mod last_requests;

@@ -261,7 +261,8 @@ impl TestCluster {
         running.membership.identity().release();
     }
 
-    pub(crate) async fn form(&mut self) {
+    /// Returns the request that forms a cluster of the running nodes.
+    pub(crate) fn formation(&self) -> proto::InitializeRequest {
         let members = self
             .nodes
             .iter()
@@ -270,7 +271,11 @@ impl TestCluster {
             .map(|(running, ordinal)| proto::Member { ordinal, node_id: running.node.id().to_string() })
             .collect();
         let cluster_id = "6f1c3a52-0000-4000-8000-000000000001".into();
-        let request = proto::InitializeRequest { cluster_id, members };
+        proto::InitializeRequest { cluster_id, members }
+    }
+
+    pub(crate) async fn form(&mut self) {
+        let request = self.formation();
         for running in self.nodes.iter().flatten() {
             running.membership.initialize(&request).await.unwrap();
         }
