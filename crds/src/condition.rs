@@ -109,6 +109,8 @@ pub mod reason {
     pub const OUTSIDE_WINDOWS: &str = "OutsideWindows";
     /// As many other clusters as the operator permits replace pods now. The message names them.
     pub const OTHER_CLUSTERS_ROLL: &str = "OtherClustersRoll";
+    /// The cluster grows from one node, and its only voter is replaced when the new nodes have joined.
+    pub const NEW_NODES_MISSING: &str = "NewNodesMissing";
     /// No replacement of a pod is postponed.
     pub const NOTHING_POSTPONED: &str = "NothingPostponed";
     /// The image of a broker cannot be pulled.

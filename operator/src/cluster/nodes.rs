@@ -268,6 +268,13 @@ pub fn awaited(nodes: &[Node], now: Timestamp) -> Option<&Node> {
     nodes.iter().filter(|_| (1..REDUNDANT).contains(&joined.len())).find(joins)
 }
 
+/// Returns whether `node` is the only voter of the meta group in a cluster that is to grow. The group has an odd number of
+/// voters, so of two members only the first votes.
+pub(super) fn is_only_voter(nodes: &[Node], node: &Node) -> bool {
+    let joined = member_ordinals(nodes);
+    joined.len() < REDUNDANT.min(nodes.len()) && joined.first() == Some(&node.ordinal)
+}
+
 /// Returns whether every node answers, knows the leader of every group of which it is a replica, and has all voters in
 /// sync in the groups that it leads. New members count as missing until they vote: before, the others have the only copies.
 pub fn is_settled<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> bool {
@@ -315,9 +322,19 @@ fn member_ordinals(nodes: &[Node]) -> BTreeSet<u32> {
 mod tests {
     use serde_json::json;
 
-    use super::super::node_samples::{NOW, at, nodes};
+    use super::super::node_samples::{NOW, at, growing, nodes};
     use super::super::rollout::{self, Step, Terms};
     use super::*;
+
+    #[test]
+    fn the_first_member_is_the_only_voter_until_there_are_three() {
+        for (members, expected) in [(1, [true, false, false]), (2, [true, false, false]), (3, [false; 3])] {
+            let nodes = growing(members, "old");
+            assert_eq!([0, 1, 2].map(|ordinal| is_only_voter(&nodes, &nodes[ordinal])), expected, "{members}");
+        }
+        let alone = nodes(["old"]);
+        assert!(!is_only_voter(&alone, &alone[0]), "it does not grow");
+    }
 
     #[test]
     fn a_pod_that_no_scheduler_sees_stops_the_rollout_and_is_replaced_after_the_correction() {

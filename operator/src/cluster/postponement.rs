@@ -1,8 +1,8 @@
 //! Decides whether the replacement of pods that serve is postponed. Pure.
 //!
-//! It is postponed until a person approves the template, until one of the windows begins, or until other clusters have
-//! replaced their pods. A pod that cannot run its broker is not postponed: it serves nothing, and its replacement repairs
-//! the cluster.
+//! It is postponed until a person approves the template, until one of the windows begins, until other clusters have
+//! replaced their pods, or until new nodes have joined. A pod that cannot run its broker is not postponed: it serves
+//! nothing, and its replacement repairs the cluster.
 
 use covey_crds::condition::reason;
 use jiff::civil::{Time, Weekday};
@@ -18,6 +18,8 @@ pub enum Postponement {
     Windows { next: String },
     /// The clusters that have all turns, as `namespace/name`.
     Fleet { others: Vec<String> },
+    /// The cluster grows, and the node of `pod` cannot hand over its leaderships before the new nodes have joined.
+    OnlyVoter { pod: String },
 }
 
 impl Postponement {
@@ -27,6 +29,7 @@ impl Postponement {
             Self::Approval { .. } => reason::APPROVAL_NEEDED,
             Self::Windows { .. } => reason::OUTSIDE_WINDOWS,
             Self::Fleet { .. } => reason::OTHER_CLUSTERS_ROLL,
+            Self::OnlyVoter { .. } => reason::NEW_NODES_MISSING,
         }
     }
 }

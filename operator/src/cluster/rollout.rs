@@ -11,7 +11,7 @@
 //!  another pod is not ready ----------------------------------------> Wait; after a minute Replace, if it has an
 //!                                                                     earlier template and the others can serve
 //!                                                                     without it
-//!  the cluster has one or two members, and new nodes are joining ---> Wait
+//!  the cluster has one or two members, and new nodes are joining ---> Wait; Postponed, if they do not start
 //!  a pod of the new template has not been ready for long enough ----> Wait
 //!  every member is ready and every group has its voters in sync ----> Replace, the meta leader last; or Postponed
 //! ```
@@ -120,9 +120,12 @@ pub fn next(nodes: &[Node], revision: Option<&str>, terms: &Terms, now: Timestam
         return wait(format!("{} must be ready for {seconds} s before the next pod is evicted", node.name));
     }
     let leader = |node: &Node| node.report.as_ref().is_some_and(|report| report.meta_leader == report.node_id);
-    let next = outdated.iter().max_by_key(|node| (!leader(node), node.ordinal));
+    let Some(node) = outdated.iter().max_by_key(|node| (!leader(node), node.ordinal)) else { return Step::Idle };
+    if nodes::is_only_voter(nodes, node) {
+        return unless_postponed(terms, Step::Postponed(Postponement::OnlyVoter { pod: node.name.clone() }));
+    }
     // A newcomer that does not answer leads no group.
-    next.map_or(Step::Idle, |node| unless_postponed(terms, replace(node, node.report.is_some())))
+    unless_postponed(terms, replace(node, node.report.is_some()))
 }
 
 fn unless_postponed(terms: &Terms, step: Step) -> Step {
@@ -455,13 +458,13 @@ mod tests {
     }
 
     #[test]
-    fn the_only_member_is_replaced_once_the_new_nodes_have_its_data_or_do_not_start() {
+    fn the_only_member_is_replaced_once_the_new_nodes_have_its_data() {
         let mut nodes = growing(1, "old");
         assert!(waits(&nodes));
         for newcomer in &mut nodes[1..] {
             fail(newcomer, 1, Some(Cause::Unschedulable));
         }
-        assert_eq!(replaced(&nodes), Some((0, true)));
+        assert_eq!(decide(&nodes), Step::Postponed(Postponement::OnlyVoter { pod: "mosaic-0".into() }));
         let mut joined = growing(3, "old");
         assert_eq!(replaced(&joined), Some((0, true)));
         joined[0].report.as_mut().unwrap().groups_changing = 1;

@@ -70,7 +70,10 @@ pub struct Sizes {
 pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) -> Step {
     let Sizes { wanted, applied } = sizes;
     // A node that has not joined holds no data. It may never become ready: meta admits no ordinal beyond the size.
-    let nodes = &members(nodes);
+    let mut members = members(nodes);
+    // The same holds for a retiring member that has lost its disk. Its former node id leaves once no group needs it.
+    members.retain(|node| node.ordinal < wanted || !has_unknown_disk(nodes, node));
+    let nodes = &members;
     let reports = || nodes.iter().filter_map(|node| node.report.as_ref());
     if let Some(pod) = stopping {
         return Step::Stopping { pod: pod.to_owned() };
@@ -98,6 +101,12 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
         Ok(()) => Step::RemovePod { replicas: applied - 1, pod: format!("{name}-{}", applied - 1) },
         Err(reason) => Step::Wait { reason },
     }
+}
+
+/// Returns whether the node answers with a node id that no node lists as a member.
+fn has_unknown_disk(nodes: &[Node], node: &Node) -> bool {
+    let mut listed = nodes.iter().filter_map(|node| node.report.as_ref()).flat_map(|report| &report.members);
+    node.report.as_ref().is_some_and(|report| !listed.any(|member| member.node_id == report.node_id))
 }
 
 /// Returns the number of pods of a cluster that is not formed. Its status may have been lost, so a node beyond `wanted`
@@ -243,6 +252,22 @@ mod tests {
         };
         assert_eq!(decide(&grown(0), 3), Step::Resize { nodes: 3 });
         assert_eq!(decide(&grown(3), 3), Step::RemovePod { replicas: 4, pod: "mosaic-4".into() });
+    }
+
+    #[test]
+    fn a_retiring_member_that_lost_its_disk_is_removed_once_the_groups_have_moved() {
+        let lost = |ordinal: usize| {
+            let mut nodes = five(3);
+            let report = nodes[ordinal].report.as_mut().unwrap();
+            (report.ready, report.cluster_size, report.members, report.groups) = (false, 0, vec![], vec![]);
+            report.node_id = "empty".into();
+            nodes
+        };
+        assert!(waits(&decide(&lost(2), 3)), "node 2 stays, and joins again");
+        let mut nodes = lost(4);
+        assert_eq!(decide(&nodes, 3), Step::RemovePod { replicas: 4, pod: "mosaic-4".into() });
+        nodes[0].report.as_mut().unwrap().groups_changing = 1;
+        assert!(waits(&decide(&nodes, 3)));
     }
 
     #[test]

@@ -234,6 +234,22 @@ async fn a_cluster_without_an_id_in_its_status_keeps_the_pods_whose_volumes_may_
     clusters(client).patch("prod", &PatchParams::default(), &smaller).await.unwrap();
     pass(&context).await;
     assert_eq!(sets(client).get("prod").await.unwrap().spec.unwrap().replicas, Some(5));
+
+    sets(client).delete("prod", &DeleteParams::default()).await.unwrap();
+    pass(&context).await;
+    assert_eq!(sets(client).get("prod").await.unwrap().spec.unwrap().replicas, Some(5), "the status has five nodes");
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn the_pass_that_deletes_the_stateful_set_evicts_no_pod() {
+    let server = started().await;
+    let client = &server.client;
+    let _node = super::rollouts::outdated(client).await;
+    set_storage(client, json!({"size": "20Gi"})).await.unwrap();
+    pass_of_another(client).await;
+    let message = condition(client, "Progressing").await.message;
+    assert!(message.starts_with("the StatefulSet is made again"), "{message}");
 }
 
 #[tokio::test]

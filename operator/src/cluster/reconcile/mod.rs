@@ -154,16 +154,22 @@ fn validated(context: &Context, basics: &Basics, inputs: &Inputs) -> Result<Vali
 
 /// Returns the number of nodes that the cluster has had, 0 if it is new.
 fn former_size(inputs: &Inputs) -> u32 {
-    let reported = inputs.cluster.status.as_ref().map_or(0, |status| status.nodes.len());
-    applied_size(inputs).unwrap_or_default().max(u32::try_from(reported).unwrap_or(u32::MAX))
+    applied_size(inputs).max(reported_size(inputs)).unwrap_or_default()
 }
 
-/// Returns the number of replicas of the StatefulSet. If somebody deleted it without its pods, that is the number of the
-/// pods: it must not come back smaller than they are.
+/// Returns the number of nodes in the status, if it has any.
+fn reported_size(inputs: &Inputs) -> Option<u32> {
+    u32::try_from(inputs.cluster.status.as_ref()?.nodes.len()).ok().filter(|nodes| *nodes > 0)
+}
+
+/// Returns the number of replicas of the StatefulSet. If it was deleted, the pods that are left and the status give the
+/// number: it must not come back smaller, because the nodes beyond `spec.replicas` may still vote.
 fn applied_size(inputs: &Inputs) -> Option<u32> {
     let spec = inputs.stateful_set.as_ref().and_then(|set| set.spec.as_ref());
     let applied = spec.and_then(|spec| spec.replicas).and_then(|replicas| u32::try_from(replicas).ok());
-    applied.or_else(|| inputs.pods.iter().filter_map(resize::ordinal).max().map(|last| last + 1))
+    applied.or_else(|| {
+        inputs.pods.iter().filter_map(resize::ordinal).max().map(|last| last + 1).max(reported_size(inputs))
+    })
 }
 
 /// Result of applying the children.

@@ -44,6 +44,10 @@ impl Pass<'_> {
         {
             return Ok(Step::Idle);
         }
+        // The inputs may still show the StatefulSet that this pass has deleted. It would not create an evicted pod again.
+        if applied.workload().is_none() {
+            return Ok(Step::Wait { reason: "the StatefulSet is made again for the new size of the volumes".into() });
+        }
         let revision = self.template_revision(applied);
         let step = self.next_step(nodes, revision.as_deref(), memory).await;
         let Step::Replace { ordinal, pod, serving, .. } = &step else { return Ok(step) };

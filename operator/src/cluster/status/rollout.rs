@@ -75,16 +75,17 @@ pub(super) fn upgrade_pending(observed: &Observed<'_>) -> Draft {
 /// Returns which pods will be replaced, and when.
 fn postponed(observed: &Observed<'_>, postponement: &Postponement) -> String {
     let pods = run_an_earlier_template(observed);
+    let meta = &observed.cluster.metadata;
+    let (name, namespace) = (meta.name.as_deref().unwrap_or_default(), meta.namespace.as_deref().unwrap_or("default"));
     match postponement {
-        Postponement::Approval { revision } => {
-            let meta = &observed.cluster.metadata;
-            let (name, namespace) = (meta.name.as_deref().unwrap_or_default(), meta.namespace.as_deref());
-            format!(
-                "{pods}; one pod after the other is replaced after: kubectl annotate mqttcluster {name} -n {} \
-                 {ANNOTATION_APPROVE_ROLLOUT}={revision} --overwrite",
-                namespace.unwrap_or("default")
-            )
-        }
+        Postponement::Approval { revision } => format!(
+            "{pods}; one pod after the other is replaced after: kubectl annotate mqttcluster {name} -n {namespace} \
+             {ANNOTATION_APPROVE_ROLLOUT}={revision} --overwrite"
+        ),
+        Postponement::OnlyVoter { pod } => format!(
+            "{pods}; the cluster cannot serve without {pod} until the new nodes have joined, and condition Ready says \
+             why they have not; to replace it now, with an outage: kubectl delete pod {pod} -n {namespace}"
+        ),
         Postponement::Windows { next } => format!("{pods}; one pod after the other is replaced from {next}"),
         Postponement::Fleet { others } => {
             format!("{pods}; one pod after the other is replaced when these clusters are done: {}", others.join(", "))
