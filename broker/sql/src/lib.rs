@@ -18,7 +18,7 @@ use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use sqlx_core::column::Column as _;
 use sqlx_core::connection::ConnectOptions as _;
-use sqlx_core::pool::{Pool, PoolOptions};
+use sqlx_core::pool::{Pool, PoolConnection, PoolOptions};
 use sqlx_core::query::query;
 use sqlx_core::row::Row as _;
 use sqlx_core::sql_str::AssertSqlSafe;
@@ -32,6 +32,9 @@ pub const CONNECTIONS: u32 = 8;
 const CONNECT: Duration = Duration::from_secs(2);
 /// Time in which the database has to answer, including a new connection.
 const ANSWER: Duration = Duration::from_secs(3);
+/// Time in which a connection has to be ready again after a query. It is long, because a server may go on with the query of a
+/// closed connection, and each new connection would add another one.
+pub const RETURN: Duration = Duration::from_mins(1);
 /// Most rows of an answer.
 const ROWS: usize = 256;
 /// Most bytes of an answer.
@@ -198,6 +201,20 @@ impl Database {
     }
 }
 
+/// A connection that goes back to its pool when it is dropped, or is closed after [`RETURN`].
+///
+/// sqlx pings a connection that comes back, without a timeout. Connections whose server has fallen silent would keep their places
+/// in the pool, and no new one could be opened.
+struct Borrowed<D: sqlx_core::database::Database>(PoolConnection<D>);
+
+impl<D: sqlx_core::database::Database> Drop for Borrowed<D> {
+    fn drop(&mut self) {
+        // The future owns the connection and its place, so the timeout frees both.
+        let back = self.0.return_to_pool();
+        tokio::spawn(async move { timeout(RETURN, back).await });
+    }
+}
+
 /// Returns the settings of the pool, which are the same for each driver.
 fn options<D: sqlx_core::database::Database>() -> PoolOptions<D> {
     PoolOptions::new().max_connections(CONNECTIONS).acquire_timeout(CONNECT)
@@ -240,7 +257,8 @@ macro_rules! rows {
             for parameter in &asked.parameters {
                 statement = statement.bind(values.get(*parameter));
             }
-            let mut found = statement.fetch(pool);
+            let mut connection = Borrowed(pool.acquire().await?);
+            let mut found = statement.fetch(&mut *connection.0);
             let (mut table, mut bytes) = (Table::default(), 0);
             while let Some(row) = found.try_next().await? {
                 let text = |at: usize| -> String {

@@ -276,3 +276,6 @@ impl UserSource for Sql {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;
