@@ -191,8 +191,10 @@ impl Sql {
         let address = IpAddr::from(Ipv4Addr::LOCALHOST).to_string();
         let nobody = Values { username: "", client_id: "", address: &address };
         for query in [&self.user_query, &self.acl_query] {
-            if let Err(error) = self.database.rows(query, nobody).await {
-                return self.set_down(Some(&error));
+            match self.database.rows(query, nobody).await {
+                // The empty names find all rows that have an empty text in place of NULL. No login asks for those.
+                Ok(_) | Err(Error::TooLarge) => {}
+                Err(error) => return self.set_down(Some(&error)),
             }
         }
         self.set_down(None);

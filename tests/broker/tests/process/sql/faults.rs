@@ -93,7 +93,9 @@ async fn fails_closed(kind: Kind, tables: &str, settings: &str, truncated: &'sta
 #[tokio::test]
 async fn a_mariadb_that_is_down_slow_or_wrong_admits_no_new_client() -> Result<()> {
     let flood = "insert into mqtt_acl (username, access, topic) select 'ann', 3, '#' from seq_1_to_300";
-    fails_closed(Kind::MariaDb, EMQX_4, "", b"\x02\0\0\0\x0a\0", flood).await
+    // The probe has an empty client id and finds all these rows, which is no outage.
+    let others = "insert into mqtt_acl (username, clientid, access, topic) select 'bob', '', 3, 'b' from seq_1_to_300";
+    fails_closed(Kind::MariaDb, &format!("{EMQX_4}{others}"), "", b"\x02\0\0\0\x0a\0", flood).await
 }
 
 #[tokio::test]
