@@ -141,8 +141,9 @@ impl Access {
                 for source in sources {
                     source.pretend(client).await;
                 }
-            } else {
-                passwords.compare(&client, &[], &users.work).await.ok();
+            } else if passwords.compare(&client, &[], &users.work).await == Err(Refused::Limited) {
+                // A user of the document gets this answer, so another one would tell which names the document has.
+                return Err(Refused::Limited);
             }
         }
         found

@@ -120,6 +120,19 @@ async fn a_token_without_a_signature_is_none() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_address_that_fails_too_often_learns_no_user_names() {
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
+    for _ in 0..30 {
+        login(&access, Some("eve"), "guess").await.unwrap_err();
+    }
+    for username in ["worker", "eve"] {
+        assert_eq!(login(&access, Some(username), "guess").await.unwrap_err(), Failure::Busy, "{username}");
+    }
+    assert!(login(&access, None, &token(&json!({}))).await.is_ok());
+}
+
 #[tokio::test]
 async fn a_token_may_be_for_one_client_id() {
     let disk = Disk::new();

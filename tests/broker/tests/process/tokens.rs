@@ -105,7 +105,12 @@ async fn a_token_admits_a_client_until_it_ends() -> Result<()> {
     let renewed = signed(&good, &other)?;
     let holds = async || Client::admitted(&address, &renewed).await.ok().map(drop);
     wait::until("the new key is used", Duration::from_secs(15), holds).await?;
-    assert_eq!(Client::answered(&address, &right).await?.1.reason, ReasonCode::BadUserNameOrPassword);
+    // The attempts above may have used up the failures of the address.
+    let answer = async || {
+        Some(Client::answered(&address, &right).await.ok()?.1.reason).filter(|code| *code != ReasonCode::ServerBusy)
+    };
+    let reason = wait::until("the address may fail again", Duration::from_secs(15), answer).await?;
+    assert_eq!(reason, ReasonCode::BadUserNameOrPassword);
     local.stop().await
 }
 
