@@ -106,12 +106,12 @@ pub enum Operation {
     NodeDown { node: NodeId, epoch: NodeEpoch },
     /// Removes an offline session whose expiry has passed; its will is queued.
     ///
-    /// Proposed by the leader each second until it is applied. Outcome: [`Outcome::Known`]; `false` if the session is
+    /// Proposed by the leader when it is due. Outcome: [`Outcome::Known`]; `false` if the session is
     /// gone, was claimed again or is not due.
     Expire { client: Box<str>, owner: OwnerEpoch },
     /// Queues the will of an offline session whose will delay has passed.
     ///
-    /// Proposed by the leader each second until it is applied. Outcome: [`Outcome::Known`], `false` as for `Expire`.
+    /// Proposed by the leader when it is due. Outcome: [`Outcome::Known`], `false` as for `Expire`.
     WillDue { client: Box<str>, owner: OwnerEpoch },
     /// A queued will was published: it is removed.
     ///

@@ -150,3 +150,18 @@ fn short_lease(config: &mut Config) {
 async fn a_retained_message_that_is_stored_is_routed_although_its_connection_has_ended_without_a_lease() {
     undisturbed(short_lease, store_without_a_lease).await;
 }
+
+/// The leader looks for due wills only once a second.
+#[tokio::test]
+async fn a_will_is_published_although_its_client_returns_right_after_the_delay() {
+    const DELAY: Duration = Duration::from_secs(1);
+    let cluster = single_node().await;
+    let mut watcher = cluster.admitted(0, "watcher").await;
+    subscribe(&watcher.session, filter(STATE)).await;
+    let former = cluster.admit(0, ConnectRequest { will_delay: DELAY, ..device() }).await;
+    disconnect(&former.session).await;
+    tokio::time::sleep(DELAY + Duration::from_millis(10)).await;
+    let next = cluster.admit(0, device()).await;
+    publish(&next.session, state("online")).await;
+    assert_eq!(take(&mut watcher).await, "offline");
+}

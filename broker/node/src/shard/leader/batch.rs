@@ -40,6 +40,8 @@ pub(super) enum Waiter {
     Refused { link: LinkId, id: u64 },
     /// A slice of retained messages: its reading, and the room that it takes.
     Retained(Box<Rest>, Size),
+    /// The last operation of a slice of due sessions, after which the next slice is proposed.
+    DueSessions,
 }
 
 /// Result of one entry: its outcomes, or `None` if it was not committed or that is unknown.

@@ -40,6 +40,7 @@ impl Leader {
                     send(term, link, FromShard::Answer { id, outcome: Outcome::Known(false) });
                 }
                 Waiter::Retained(rest, size) => self.on_slice_committed(term, *rest, size, &outcome),
+                Waiter::DueSessions => self.continue_due_sessions(term),
             }
         }
         self.advance(term);

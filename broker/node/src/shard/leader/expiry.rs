@@ -61,8 +61,11 @@ impl Expiry {
         now: u64,
     ) -> Vec<Operation> {
         let mut turn = Turn { state, bodies, sent, now, budget: BUDGET };
-        let (earlier, later): (Vec<_>, Vec<_>) =
-            state.sessions().filter(|(_, session)| needs_room(session)).partition(|(id, _)| *id <= self.last);
+        let is_memory_short = is_near_backlog_limit(state);
+        let (earlier, later): (Vec<_>, Vec<_>) = state
+            .sessions()
+            .filter(|(_, session)| needs_room(session, is_memory_short))
+            .partition(|(id, _)| *id <= self.last);
         let former = std::mem::take(&mut self.passes);
         let mut operations = Vec::new();
         for (id, session) in later.into_iter().chain(earlier) {
@@ -81,11 +84,17 @@ impl Expiry {
     }
 }
 
-/// Returns whether the session is offline, and its inbox is half full or has refused a message.
-fn needs_room(session: &Session) -> bool {
+/// Returns whether the index of all queues has nine tenths of the limit for backlogs. The shard's limit shrinks to what it
+/// holds as the node fills, so this becomes true also for a shard that holds little.
+fn is_near_backlog_limit(state: &ShardState) -> bool {
+    state.queue_limits().is_some_and(|limits| state.index_bytes() >= limits.backlogs / 10 * 9)
+}
+
+/// Returns whether the session is offline, and its inbox is half full, has refused a message or takes memory that is short.
+fn needs_room(session: &Session, is_memory_short: bool) -> bool {
     let (inbox, limits) = (&session.inbox, session.profile.limits);
     let is_half_full = inbox.len() >= limits.messages as usize / 2 || inbox.bytes() >= limits.bytes / 2;
-    session.profile.holder.is_none() && (is_half_full || inbox.has_missed())
+    session.profile.holder.is_none() && (is_half_full || inbox.has_missed() || (is_memory_short && !inbox.is_empty()))
 }
 
 impl<R: ReadBody> Turn<'_, R> {
@@ -148,7 +157,8 @@ mod tests {
     use bytes::Bytes;
     use covey_codec::QoS;
     use covey_core::shard::{
-        Body, Claim, End, Enqueue, Entry, Limits, Options, Publication, SenderSeq, Subscription, WantRetained,
+        Body, Claim, End, Enqueue, Entry, Limits, Options, Publication, QueueLimits, SenderSeq, Subscription,
+        WantRetained,
     };
     use covey_types::{ConnectionId, NodeEpoch, NodeId};
 
@@ -169,8 +179,13 @@ mod tests {
 
     /// Returns a shard after a restart, with an offline session whose inbox is full of messages with these expiries.
     fn full(qos: QoS, expiries: &[Option<u32>]) -> (ShardState, Disk) {
+        offline(qos, expiries.len().try_into().unwrap(), expiries)
+    }
+
+    /// The same with an inbox that takes this many messages.
+    fn offline(qos: QoS, messages: u32, expiries: &[Option<u32>]) -> (ShardState, Disk) {
         let (node, epoch, owner) = (NodeId::new(1), NodeEpoch::FIRST, OwnerEpoch::FIRST);
-        let limits = Limits { messages: expiries.len().try_into().unwrap(), bytes: 1 << 30, subscriptions: 1 };
+        let limits = Limits { messages, bytes: 1 << 30, subscriptions: 1 };
         let (client, principal, connection) = ("c".into(), "p".into(), ConnectionId::new(1));
         let claim =
             Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 600, will: None, limits };
@@ -209,6 +224,17 @@ mod tests {
                 state.apply(Entry { time, operations }, &mut disk.rows);
             }
             assert_eq!(state.session(1).unwrap().inbox.len(), left, "{time}");
+        }
+    }
+
+    #[test]
+    fn a_short_inbox_is_searched_only_while_the_queues_are_near_their_memory_limit() {
+        let (mut state, mut disk) = offline(QoS::AtLeastOnce, 100, &[Some(1); 2]);
+        let (sent, bytes) = (SentMessages::new(&state), state.index_bytes());
+        for (backlogs, found) in [(2 * bytes, 0), (bytes + bytes / 20, 1), (0, 1)] {
+            let operations = vec![Operation::LimitQueues(QueueLimits { backlogs, all: 4 * bytes })];
+            state.apply(Entry { time: 1000, operations }, &mut disk.rows);
+            assert_eq!(Expiry::default().search(&state, &disk, &sent, 1000).len(), found, "{backlogs}");
         }
     }
 

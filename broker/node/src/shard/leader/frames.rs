@@ -8,6 +8,7 @@ use covey_types::{NodeEpoch, NodeId, OwnerEpoch};
 
 use super::batch::Waiter;
 use super::routes::Waiting;
+use super::timers::due_operation;
 use super::{Leader, Term, drop_link, flush_acknowledgements, note_acknowledged, send, send_all};
 use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
@@ -88,14 +89,15 @@ impl Leader {
 
     /// Queues a claim, or refuses it if there is no room for its session or its will.
     fn on_claim(&self, term: &mut Term, link: LinkId, id: u64, claim: Claim) {
-        let (has_room, filter_bytes) = {
+        let (has_room, filter_bytes, due) = {
             let state = self.replica.state.lock();
             let session = state.session_of(&claim.client).map(|(_, session)| session);
             let is_new = claim.expiry > 0 && !session.is_some_and(|session| session.profile.durable);
             let former_will = session.and_then(|session| session.profile.will.as_ref());
             let has_room = (!is_new || self.context.has_room_for_session(state.durable_sessions_of(&claim.principal)))
                 && claim.will.as_ref().is_none_or(|will| self.admit_will(term, will, former_will));
-            (has_room, session.map_or(0, Session::filter_bytes))
+            let due = session.and_then(|session| due_operation(session, term.batch.time()));
+            (has_room, session.map_or(0, Session::filter_bytes), due)
         };
         if !has_room && self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
             // The same claim may be on its way into the log, from a former link.
@@ -104,6 +106,10 @@ impl Leader {
         }
         // Acknowledgements of the former connection are committed before the session changes hands.
         flush_acknowledgements(term);
+        // The claim would replace a will that is due and that the timers have not reached yet.
+        if let Some(due) = due {
+            term.batch.push(due, Waiter::None);
+        }
         let waiter = match &claim.will {
             Some(will) => Waiter::Claim { link, id, will_topic: will.topic.clone() },
             None => Waiter::Call { link, id },

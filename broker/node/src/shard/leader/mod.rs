@@ -43,6 +43,7 @@ use retained::Readings;
 use routes::Routes;
 use sent::Sent;
 use shares::Shares;
+use timers::DueSessions;
 use wills::{Progress, Wills};
 
 use super::link::{Inbound, LinkId};
@@ -113,6 +114,8 @@ struct Term {
     shares: Shares,
     /// Search for expired messages of offline sessions.
     expiry: Expiry,
+    /// Pass over the sessions that have expired or whose will is due.
+    due_sessions: DueSessions,
     /// Questions about members of shares.
     audit: Audit,
     /// Routes of the shard in meta.
@@ -313,6 +316,7 @@ impl Leader {
             deliveries: Deliveries::new(&state),
             shares: Shares::new(&state),
             expiry: Expiry::default(),
+            due_sessions: DueSessions::default(),
             audit: Audit::new(),
             routes: Routes::new(self.shard, leadership.term, self.order, self.context.clone()),
             readings: Readings::default(),

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use covey_core::shard::{Operation, ShardState};
+use covey_core::shard::{Operation, Session, SessionId, ShardState};
 use tracing::warn;
 
-use super::batch::Waiter;
+use super::batch::{Batch, Waiter};
 use super::{Leader, LinkState, Term};
 use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
@@ -19,6 +19,55 @@ const MAX_KEY_BYTES: u64 = 16 << 20;
 const WILL_TIME_STEP: u64 = 2_000;
 /// The same while only sessions or messages can expire.
 const EXPIRY_TIME_STEP: u64 = 60_000;
+/// Most operations for due sessions that are queued or in flight. Claims and publishes wait behind them.
+const DUE_SLICE: usize = 1024;
+
+/// A pass over the sessions that have expired or whose will is due. It proposes a slice when the one before is applied.
+#[derive(Debug, Default)]
+pub(super) struct DueSessions {
+    /// Sessions that were due when the pass began, and are in no slice yet.
+    waiting: std::vec::IntoIter<SessionId>,
+    /// True while a slice is queued or in flight.
+    is_running: bool,
+}
+
+impl DueSessions {
+    /// Begins a pass and returns its first slice. Returns no operations while a pass is running, so that each pass ends.
+    fn begin(&mut self, state: &ShardState, now: u64) -> Vec<Operation> {
+        if self.is_running {
+            return Vec::new();
+        }
+        let due = state.sessions().filter(|(_, session)| session.is_expired(now) || session.is_will_due(now));
+        self.waiting = due.map(|(id, _)| id).collect::<Vec<_>>().into_iter();
+        self.next_slice(state, now)
+    }
+
+    /// Returns the next slice of the pass. An empty one ends it.
+    fn next_slice(&mut self, state: &ShardState, now: u64) -> Vec<Operation> {
+        let due = self.waiting.by_ref().filter_map(|id| due_operation(state.session(id)?, now));
+        let slice: Vec<Operation> = due.take(DUE_SLICE).collect();
+        self.is_running = !slice.is_empty();
+        slice
+    }
+}
+
+/// Returns the operation that ends the session or queues its will; `None` if neither is due at shard time `now`.
+pub(super) fn due_operation(session: &Session, now: u64) -> Option<Operation> {
+    let (client, owner) = (&session.profile.client, session.profile.owner);
+    if session.is_expired(now) {
+        return Some(Operation::Expire { client: client.clone(), owner });
+    }
+    session.is_will_due(now).then(|| Operation::WillDue { client: client.clone(), owner })
+}
+
+/// Queues a slice of [`DueSessions`]. The outcome of its last operation continues the pass.
+fn push_slice(batch: &mut Batch, mut slice: Vec<Operation>) {
+    let Some(last) = slice.pop() else { return };
+    for operation in slice {
+        batch.push(operation, Waiter::None);
+    }
+    batch.push(last, Waiter::DueSessions);
+}
 
 /// Returns whether the shard time `now` is to be committed. A new leader continues with the time of the last entry, so timers
 /// would otherwise be late by all the time for which the shard was idle.
@@ -37,23 +86,13 @@ fn bound_keys(state: &ShardState) -> Option<Operation> {
 }
 
 impl Leader {
-    /// Proposes the end of expired sessions and the wills that are due; again each second until applied, which is
-    /// idempotent. Continues the search for expired messages, bounds the exactly-once keys, commits the time of an idle shard,
-    /// and flushes deferred operations.
+    /// Begins a pass over expired sessions and wills that are due, continues the search for expired messages, bounds the
+    /// exactly-once keys, commits the time of an idle shard, and flushes deferred operations.
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
         term.limits.held = self.held_shards();
         let state = self.replica.state.lock();
-        for (_, session) in state.sessions() {
-            let is_expired = session.is_expired(now);
-            if !is_expired && !session.is_will_due(now) {
-                continue;
-            }
-            let (client, owner) = (session.profile.client.clone(), session.profile.owner);
-            let due =
-                if is_expired { Operation::Expire { client, owner } } else { Operation::WillDue { client, owner } };
-            term.batch.push(due, Waiter::None);
-        }
+        push_slice(&mut term.batch, term.due_sessions.begin(&state, now));
         if self.format_level.is_at_least(FormatLevel::FORGET_KEYS)
             && let Some(forget) = bound_keys(&state)
         {
@@ -73,6 +112,12 @@ impl Leader {
         self.publish_wills(term);
         self.continue_sweep(term);
         term.batch.flush();
+    }
+
+    /// Proposes the next slice of due sessions, after the one before was applied.
+    pub(super) fn continue_due_sessions(&self, term: &mut Term) {
+        let slice = term.due_sessions.next_slice(&self.replica.state.lock(), term.batch.time());
+        push_slice(&mut term.batch, slice);
     }
 
     /// Gives the shard the format level of the cluster, before the operations that wait.
@@ -129,11 +174,67 @@ impl Leader {
 mod tests {
     use std::collections::BTreeMap;
 
-    use covey_core::shard::{Enqueue, Entry, Once, Publication, SenderSeq};
-    use covey_types::{NodeEpoch, NodeId};
+    use bytes::Bytes;
+    use covey_codec::QoS;
+    use covey_core::shard::{Claim, Enqueue, Entry, Limits, Once, Publication, SenderSeq, Will};
+    use covey_types::{ConnectionId, NodeEpoch, NodeId};
 
     use super::*;
     use crate::publish::message;
+
+    fn apply(state: &mut ShardState, time: u64, operations: Vec<Operation>) {
+        state.apply(Entry { time, operations }, &mut BTreeMap::<Vec<u8>, Vec<u8>>::new());
+    }
+
+    /// Returns the claim of a session that lasts 10 s, with a will that is delayed by 5 s.
+    fn claim(client: usize, node: NodeId) -> Operation {
+        Operation::Claim(Claim {
+            client: client.to_string().into(),
+            principal: "p".into(),
+            node,
+            epoch: NodeEpoch::FIRST,
+            connection: ConnectionId::new(1),
+            clean_start: false,
+            expiry: 10,
+            will: Some(Will { topic: "a".into(), qos: QoS::AtLeastOnce, retain: false, delay: 5, body: Bytes::new() }),
+            limits: Limits { messages: 1, bytes: 1, subscriptions: 1 },
+        })
+    }
+
+    /// Returns a shard with `count` such sessions, whose node went down at time 0.
+    fn offline(count: usize) -> ShardState {
+        let (mut state, node) = (ShardState::default(), NodeId::new(1));
+        let down = Operation::NodeDown { node, epoch: NodeEpoch::FIRST };
+        apply(&mut state, 0, (0..count).map(|client| claim(client, node)).chain([down]).collect());
+        state
+    }
+
+    #[test]
+    fn a_return_withdraws_a_will_only_before_it_is_due() {
+        for (now, wills) in [(4999, 0), (5000, 1), (10_000, 1)] {
+            let mut state = offline(1);
+            let due = due_operation(state.session(1).unwrap(), now);
+            apply(&mut state, now, due.into_iter().chain([claim(0, NodeId::new(2))]).collect());
+            assert_eq!(state.wills_after(0).count(), wills, "{now}");
+        }
+    }
+
+    #[test]
+    fn due_sessions_are_proposed_in_slices_and_a_tick_repeats_none_that_is_on_its_way() {
+        let (mut state, mut due) = (offline(DUE_SLICE + 1), DueSessions::default());
+        for now in [5000, 10_000] {
+            let mut slice = due.begin(&state, now);
+            for length in [DUE_SLICE, 1] {
+                assert_eq!(slice.len(), length, "{now}");
+                assert!(due.begin(&state, now).is_empty(), "{now}");
+                apply(&mut state, now, slice);
+                slice = due.next_slice(&state, now);
+            }
+            assert!(slice.is_empty(), "{now}");
+            assert_eq!(state.wills_after(0).count(), DUE_SLICE + 1, "{now}");
+        }
+        assert_eq!(state.sessions().count(), 0);
+    }
 
     #[test]
     fn the_rows_of_keys_that_are_never_used_again_stay_below_16_mib() {
