@@ -67,7 +67,7 @@ impl Deliveries {
         self.stages.insert(id, Stage::Sent(qos));
     }
 
-    /// Records a PUBREL that was sent for a PUBREC of an earlier connection.
+    /// Records a PUBREL for a delivery of an earlier connection.
     pub(super) fn released(&mut self, id: PacketId) {
         self.stages.insert(id, Stage::Received);
     }

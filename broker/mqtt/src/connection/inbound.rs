@@ -145,9 +145,14 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.deliver_waiting();
             return Ok(());
         }
+        self.release_delivery(id);
+        Ok(())
+    }
+
+    /// Sends PUBREL once the session has committed that the PUBLISH is not sent again.
+    pub(super) fn release_delivery(&mut self, id: PacketId) {
         let done = self.session.received(id);
         self.replies.push(Order::Exchange, 0, done.map(move |known| Reply::PubRel(id, found(known))));
-        Ok(())
     }
 
     /// Handles PUBREL: the client frees the packet id of its QoS 2 publish ([MQTT-4.3.3-11]).

@@ -103,9 +103,12 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         // Its room in the queue is free when this function returns.
         let Delivery { packet_id, dup, message, subscription_identifiers, since, room: _room } = delivery;
         let qos = message.qos;
+        let begun = packet_id.filter(|_| dup && qos == QoS::ExactlyOnce);
         if self.checks_deliveries && !self.principal.may_receive(&self.client_id, &message.topic) {
             self.context.observer().dropped_not_allowed(qos);
-            if let Some(packet_id) = packet_id {
+            if let Some(begun) = begun {
+                self.release_dropped(begun);
+            } else if let Some(packet_id) = packet_id {
                 self.session.withhold(packet_id);
             }
             return;
@@ -152,9 +155,19 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             // Discarded, and acknowledged as if the client had received it [MQTT-3.1.2-25].
             Err(Unsent::TooLarge | Unsent::Unsayable) => {
                 self.context.observer().dropped_too_large(qos);
-                self.acknowledge(packet_id);
+                match begun {
+                    Some(begun) => self.release_dropped(begun),
+                    None => self.acknowledge(packet_id),
+                }
             }
         }
+    }
+
+    /// Completes a QoS 2 delivery that an earlier connection may have begun and this one cannot repeat. Without a PUBREL the
+    /// client would take the next message with that packet id for a repetition, and drop it ([MQTT-4.3.3-10]).
+    fn release_dropped(&mut self, packet_id: PacketId) {
+        self.deliveries.released(packet_id);
+        self.release_delivery(packet_id);
     }
 
     /// Completes a delivery for which the client sends no acknowledgement.

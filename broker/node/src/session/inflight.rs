@@ -41,7 +41,7 @@ pub(super) struct Inflight {
 impl Inflight {
     /// Takes in deliveries of a leader and drops those that this connection has sent already, as a new leader repeats
     /// them. Returns the events for the connection, and the sequence numbers to acknowledge to the leader: those that
-    /// were acknowledged before, and those that cannot be decoded.
+    /// were acknowledged before, those that have expired unsent, and those that cannot be decoded.
     pub(super) fn take(&mut self, items: Vec<Item>) -> (Vec<Event>, Vec<InboxSeq>) {
         let (mut events, mut again) = (Vec::new(), Vec::new());
         for item in items {
@@ -53,6 +53,11 @@ impl Inflight {
                 continue;
             }
             self.next = Some(item.sequence.next());
+            // The leader could not tell whether this connection had begun the delivery before the message expired.
+            if item.expiry == Some(0) && !item.dup {
+                again.push(item.sequence);
+                continue;
+            }
             match delivery(packet, &item) {
                 Some(event) => {
                     self.unacknowledged.insert(packet, item.sequence);
@@ -228,6 +233,16 @@ pub(super) mod tests {
         let (events, again) = durable.take(vec![item(5), item(6), item(7)]);
         assert_eq!(events.len(), 1, "only 7 is new");
         assert_eq!(again, [InboxSeq::new(5)], "5 was acknowledged, which the new leader does not know");
+    }
+
+    #[test]
+    fn an_expired_message_is_dropped_unless_its_delivery_may_have_begun() {
+        let expired = |sequence, dup| Item { qos: QoS::ExactlyOnce, dup, expiry: Some(0), ..item(sequence) };
+        let mut durable = Inflight::default();
+        let (events, done) = durable.take(vec![expired(4, true), Item { expiry: Some(1), ..expired(5, false) }]);
+        assert_eq!((events.len(), done), (2, vec![]));
+        let (events, done) = durable.take(vec![expired(5, false), expired(6, false)]);
+        assert_eq!((events.len(), done), (0, vec![InboxSeq::new(6)]));
     }
 
     #[test]

@@ -141,7 +141,7 @@ pub(crate) struct Item {
     pub retain: bool,
     /// Subscription identifiers.
     pub identifiers: Vec<u32>,
-    /// Remaining message expiry in seconds; `None` for none.
+    /// Remaining message expiry in seconds; `None` for none. With 0 and no DUP, the node drops the message unless it has sent it.
     pub expiry: Option<u32>,
     /// An encoded MQTT 5 PUBLISH; `None` if PUBREC is committed and PUBREL is to be sent.
     pub body: Option<Bytes>,

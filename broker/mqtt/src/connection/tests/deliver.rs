@@ -307,6 +307,28 @@ async fn a_message_over_the_clients_maximum_packet_size_is_dropped_as_if_taken_3
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_qos_2_delivery_that_cannot_be_repeated_is_released_4_3_3_10() {
+    let bench = Bench::new();
+    let mut hello = connect(V5);
+    hello.properties.maximum_packet_size = Some(100);
+    let mut client = bench.connect_with(hello).await;
+    bench.rules.deny("t");
+    // The connection learns of the new rules meanwhile.
+    client.expect_silence(SECOND).await;
+    for (packet, topic, length) in [(1, "t", 0), (2, "u", 5000)] {
+        let mut told = delivery(QoS::ExactlyOnce, Some(packet), length);
+        told.dup = true;
+        told.message.topic = text(topic);
+        bench.fake.tell(Event::Deliver(told)).await;
+        client.expect_ack(Packet::PubRel, packet, ReasonCode::Success).await;
+        assert_eq!(bench.fake.calls().last(), Some(&Call::Received(id(packet))));
+        client.send(Packet::PubComp(Ack::success(id(packet)))).await;
+        client.ping().await;
+        assert_eq!(bench.fake.calls().last(), Some(&Call::Acknowledge(id(packet))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_node_ends_a_connection_with_the_reason_it_gives() {
     let cases = [
         (Close::TakenOver, ReasonCode::SessionTakenOver, Closed::TakenOver),

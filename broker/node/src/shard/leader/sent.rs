@@ -61,6 +61,14 @@ impl SentMessages {
         }
     }
 
+    /// Returns whether the client may hold the packet id of the message. Unlike [`before`](Self::before), this includes the
+    /// current connection, which a former leader or a former link may have sent the message.
+    pub(super) fn may_have_begun(&self, id: SessionId, sequence: InboxSeq, slot: &Slot) -> bool {
+        slot.qos == QoS::ExactlyOnce
+            && !slot.received
+            && (slot.body <= self.inherited || self.ends.get(&id).is_some_and(|end| sequence < *end))
+    }
+
     /// Notes that the session was sent the messages below `end`.
     pub(super) fn note(&mut self, id: SessionId, end: InboxSeq, state: &ShardState) {
         if self.ends.len() >= self.limit {

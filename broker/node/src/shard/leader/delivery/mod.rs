@@ -13,7 +13,7 @@ use super::bodies::{ReadBody, Within, item};
 use super::sent::{Sent, SentMessages};
 use crate::session::PACKET_IDS;
 use crate::shard::link::LinkId;
-use crate::shard::wire::{FromShard, HeldSession};
+use crate::shard::wire::{FromShard, HeldSession, Item};
 use crate::window::window;
 
 /// Most unacknowledged deliveries of one session.
@@ -41,7 +41,7 @@ struct Outgoing {
     unacknowledged: BTreeMap<InboxSeq, usize>,
     /// Sum of the bytes in `unacknowledged`.
     bytes: usize,
-    /// QoS 2 messages that were delivered as if a former leader had sent them. It cannot have sent more than [`MAX_WINDOW`].
+    /// QoS 2 messages that were delivered as if a former leader or link had sent them. At most [`MAX_WINDOW`] can have begun.
     inherited: u16,
     /// Window of its link.
     read_window: Budget,
@@ -221,26 +221,25 @@ impl Deliveries {
         let (mut items, mut expired, mut is_cut_short) = (Vec::new(), Vec::new(), false);
         let bodies = &Within { window: &outgoing.read_window, bodies };
         for (sequence, slot) in session.inbox.from(outgoing.next) {
-            let oldest = outgoing.unacknowledged.first_key_value().map_or(sequence, |(oldest, _)| *oldest);
-            // Packet ids repeat after `PACKET_IDS` sequence numbers: the id of an unacknowledged delivery must not be used
-            // again.
+            // Packet ids repeat after `PACKET_IDS` sequence numbers. A new leader would send the head again under its id.
             if is_cut_short
                 || outgoing.unacknowledged.len() >= outgoing.window
                 || outgoing.bytes >= MAX_UNACKNOWLEDGED_BYTES
-                || sequence.since(oldest) >= PACKET_IDS
+                || sequence.since(session.inbox.head()) >= PACKET_IDS
             {
                 break;
             }
             outgoing.next = sequence.next();
             let sent = self.sent.before(id, session, sequence, slot);
-            let is_inherited = sent.may_hold_packet_id(slot) && outgoing.inherited < MAX_WINDOW;
+            let is_inherited =
+                sent != Sent::Yes && outgoing.inherited < MAX_WINDOW && self.sent.may_have_begun(id, sequence, slot);
             match item(sequence, slot, if is_inherited { Sent::Yes } else { sent }, self.now, state, bodies) {
                 Ok(Some(item)) => {
                     outgoing.inherited += u16::from(is_inherited);
                     let size = item.body.as_ref().map_or(0, Bytes::len) + size_of_val(slot.identifiers.as_slice());
                     outgoing.unacknowledged.insert(sequence, size);
                     outgoing.bytes += size;
-                    items.push(item);
+                    items.push(Item { dup: sent != Sent::No, ..item });
                 }
                 // The message expired.
                 Ok(None) => {

@@ -8,7 +8,6 @@ use covey_core::shard::{
 use covey_types::{ConnectionId, NodeEpoch, NodeId};
 
 use super::*;
-use crate::shard::wire::Item;
 
 /// All messages are in memory.
 struct NoRows;
@@ -113,6 +112,14 @@ impl World {
         let sequences = sent.iter().map(|item| item.sequence).collect();
         items(self.deliveries.acknowledge("c".into(), self.owner, sequences, &self.state, &NoRows))
     }
+
+    /// Commits the acknowledgements and returns what is sent then.
+    fn commit(&mut self) -> Vec<Item> {
+        for (client, owner, ranges) in self.deliveries.take_acknowledged() {
+            self.apply(Operation::Acknowledge { client, owner, ranges });
+        }
+        self.publish(0, None)
+    }
 }
 
 fn items(output: Vec<Output>) -> Vec<Item> {
@@ -193,7 +200,39 @@ fn a_packet_id_of_a_durable_session_is_not_used_again_before_it_is_acknowledged_
     }
     assert_eq!(last + 1, PACKET_IDS, "the next one has the packet id of the first");
     assert_eq!(world.publish(1, None), []);
-    assert_eq!(world.acknowledge(&kept)[0].sequence.get(), PACKET_IDS);
+    assert_eq!(world.acknowledge(&kept), [], "a new leader would still send the first");
+    assert_eq!(flags(&world.commit())[0], (PACKET_IDS, false));
+}
+
+#[test]
+fn deliveries_go_on_behind_more_expired_messages_than_there_are_packet_ids() {
+    let mut world = World::new(1);
+    world.deliveries.advance(11_000);
+    assert_eq!(world.publish(PACKET_IDS, Some(10)), []);
+    assert_eq!(world.publish(1, None), []);
+    while world.deliveries.has_postponed() {
+        assert_eq!(items(world.deliveries.resume(&world.state, &NoRows)), []);
+    }
+    assert_eq!(flags(&world.commit()), [(PACKET_IDS, false)]);
+}
+
+#[test]
+fn an_expired_qos_2_delivery_that_the_current_connection_may_have_begun_is_left_to_its_node_4_3_3_7() {
+    for is_new_leader in [false, true] {
+        let mut world = World { qos: QoS::ExactlyOnce, ..World::new(MAX_WINDOW) };
+        let begun = world.publish(200, Some(10));
+        world.deliveries.drop_link(1);
+        if is_new_leader {
+            world.deliveries = Deliveries::new(&world.state);
+        }
+        world.deliveries.advance(11_000);
+        let held = HeldSession { client: "c".into(), owner: world.owner, window: MAX_WINDOW };
+        let again: Vec<_> = begun.into_iter().map(|item| Item { dup: false, expiry: Some(0), ..item }).collect();
+        assert_eq!(items(world.deliveries.open(2, held, &world.state, &NoRows)), again);
+        assert!(!world.deliveries.has_acknowledged());
+        assert_eq!(world.acknowledge(&again), []);
+        assert_eq!(world.deliveries.take_expired(), 72, "these were behind the window");
+    }
 }
 
 #[test]
