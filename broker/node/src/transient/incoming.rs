@@ -17,6 +17,10 @@ use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::frame;
 use covey_contract::proto::Frame;
 
+/// Bytes of QoS 0 messages after which the sender gets an answer. Its pings wait behind these messages, which have no receipt, so
+/// it would take a slow stream for a silent one.
+const ANSWER_EVERY_BYTES: usize = 128 << 10;
+
 /// Delivers a message to the sessions here and returns the number that matched.
 pub(crate) type Deliver = Arc<dyn Fn(Publication) -> u32 + Send + Sync>;
 
@@ -123,17 +127,26 @@ impl Incoming {
         };
         self.filters.follow(received, out.clone());
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
+        let mut unanswered = 0;
         while let Some(frame) = frames.next().await {
             // Megabytes may have arrived, and connections must have their turn to send them on.
             tokio::task::coop::consume_budget().await;
-            match frame::decode(&frame?)? {
+            let frame = frame?;
+            match frame::decode(&frame)? {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
                     let number = numbered.number;
                     let matched = self.receive(node, epoch, *numbered, over)?;
                     answer(&out, &FromTransient::Receipt { number, matched })?;
                 }
-                ToTransient::Qos0(message) => self.receive_qos0(&streams, stream, message)?,
+                ToTransient::Qos0(message) => {
+                    self.receive_qos0(&streams, stream, message)?;
+                    unanswered += frame.data.len();
+                    if unanswered >= ANSWER_EVERY_BYTES {
+                        unanswered = 0;
+                        answer(&out, &FromTransient::Synced(0))?;
+                    }
+                }
                 ToTransient::Sync(id) => answer(&out, &FromTransient::Synced(id))?,
                 ToTransient::Known(change) => self.known.send_modify(|known| {
                     if !over.is_cancelled() {

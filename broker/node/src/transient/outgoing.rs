@@ -26,7 +26,8 @@ use crate::window::{self, Dropped};
 
 /// Timeout of a connection attempt.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// A stream without a frame for this long, or for three pings if that is longer, is reopened.
+/// A stream without a frame for this long, or for three pings if that is longer, is reopened. A large message adds
+/// [`State::transfer_time`].
 const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Both ends of a stream to a node.
@@ -241,7 +242,7 @@ impl Outgoing {
             let frame = tokio::select! {
                 frame = stream.from.next() => frame.ok_or_else(|| Status::cancelled("the stream ended"))??,
                 _ = tick.tick() => {
-                    if self.state.lock().heard.map_or(opened, |heard| heard.max(opened)).elapsed() > patience {
+                    if self.state.lock().is_stalled(opened, patience) {
                         return Err(Status::deadline_exceeded("no frame received in time"));
                     }
                     stream.to.send(frame::encode(&ToTransient::Sync(0))).map_err(closed)?;
@@ -315,6 +316,18 @@ impl Outgoing {
 }
 
 impl State {
+    /// Returns whether the stream that began at `opened` has been silent for too long.
+    fn is_stalled(&self, opened: Instant, patience: Duration) -> bool {
+        self.heard.map_or(opened, |heard| heard.max(opened)).elapsed() > patience + self.transfer_time()
+    }
+
+    /// Returns a second for each MiB of the oldest kept message. The other node cannot answer before it has the whole frame, and
+    /// a new stream would begin with the same message again.
+    fn transfer_time(&self) -> Duration {
+        let bytes = self.kept.first_key_value().map_or(0, |(_, (message, ..))| window::size(message));
+        Duration::from_secs(u64::try_from(bytes >> 20).unwrap_or_default())
+    }
+
     /// Begins the numbers of another pair of epochs. The sessions of the former pair are gone, so its messages have no receiver.
     fn begin(&mut self, epochs: Epochs) {
         self.on_receipt(self.number, 0);

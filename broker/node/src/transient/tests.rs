@@ -162,6 +162,59 @@ async fn an_idle_stream_stays_open_between_rare_pings_and_a_silent_one_does_not(
     assert!(pair.requests.is_closed());
 }
 
+fn job_of(bytes: usize) -> Publication {
+    Publication { body: vec![0; bytes].into(), ..job() }
+}
+
+/// Returns the sender of a stream that carries 1 MB/s to a real receiver. The stream cannot be reopened.
+async fn slow_stream() -> Arc<Outgoing> {
+    let (to, mut sent) = mpsc::unbounded_channel::<Frame>();
+    let ((arrived, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    tokio::spawn(async move {
+        while let Some(frame) = sent.recv().await {
+            tokio::time::sleep(Duration::from_micros(frame.data.len().try_into().unwrap())).await;
+            crate::channel::tell(&arrived, Ok(frame));
+        }
+    });
+    let filters = Filters::new(1 << 20);
+    filters.reset(NodeEpoch::new(1));
+    tokio::spawn(Incoming::new(filters, Arc::new(|_| 5)).serve(UnboundedReceiverStream::new(frames), out));
+    let stream = Stream { to, from: UnboundedReceiverStream::new(answers).boxed() };
+    let peer = Outgoing::new(NodeId::new(1), NodeId::new(2), Arc::default());
+    let (running, dialer) = (peer.clone(), Arc::new(Dialer(Mutex::new(Some(stream)))));
+    tokio::spawn(async move { running.run(NodeEpoch::new(1), dialer, Duration::from_millis(500)).await });
+    peer.sync().await;
+    peer
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_is_heard_while_a_burst_of_qos_0_messages_holds_up_the_pings() {
+    let peer = slow_stream().await;
+    for _ in 0..96 {
+        peer.send_qos0(Publication { qos: QoS::AtMostOnce, ..job_of(64 << 10) }).unwrap();
+    }
+    for _ in 0..8 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(peer.is_heard(Duration::from_secs(1)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_message_has_time_to_cross_a_slow_stream() {
+    let peer = slow_stream().await;
+    let receipt = tokio::time::timeout(Duration::from_secs(10), peer.send(job_of(6 << 20))).await;
+    assert_eq!(receipt, Ok(Ok(5)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_message_does_not_keep_a_silent_stream_open() {
+    let pair = Pair::new(2).await;
+    let (peer, _) = pair.peers.wanting(&TOPIC.parse().unwrap()).pop().unwrap();
+    let _receipt = peer.send(job_of(6 << 20));
+    tokio::time::sleep(PING * 5).await;
+    assert!(pair.requests.is_closed());
+}
+
 /// A late `Known` would let SUBACKs of the next epoch go early, and a late message would make its first one a repetition.
 #[tokio::test]
 async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_next_one() {

@@ -67,7 +67,7 @@ pub(crate) enum FromTransient {
     /// All messages up to this number were delivered to the sessions here; `matched` is the number of sessions that
     /// the last one matched.
     Receipt { number: u64, matched: u32 },
-    /// Answer to [`ToTransient::Sync`].
+    /// Answer to [`ToTransient::Sync`]. With the id 0 it also comes unasked, while QoS 0 messages arrive.
     Synced(u64),
     /// Filters that do not fit into [`State`](Self::State); they come before it. Earlier versions cannot read this frame, nor
     /// a `State` of that size.
