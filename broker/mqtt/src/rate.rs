@@ -1,7 +1,7 @@
 //! Token buckets: one for a client, or one for each address.
 //!
-//! Connections use buckets for `mqtt.rates`, and access control [`Addresses`] for failed passwords. Invariant: the memory for
-//! addresses is bounded.
+//! Connections use buckets for `mqtt.rates`, and access control [`Addresses`] for failed passwords. Both bound their
+//! log with [`LogLimit`]. Invariant: the memory for addresses is bounded.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -15,6 +15,8 @@ use tokio::time::Instant;
 const ADDRESSES: usize = 10_000;
 /// Bits of an IPv6 address that one customer has: these addresses count as one.
 const NETWORK: u32 = 64;
+/// Log lines of one kind that strangers can cause.
+const LINES: Rate = Rate { per_second: NonZeroU32::new(10).unwrap(), burst: Duration::from_secs(10) };
 
 /// How fast a bucket fills, and how much it holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +93,33 @@ impl Addresses {
         bucket.take(1, now);
         // Several may be noted after one look. The address recovers within the burst all the same.
         bucket.full_at = bucket.full_at.min(now + self.rate.burst);
+    }
+}
+
+/// Bounds the rate of one kind of log line.
+#[derive(Debug)]
+pub struct LogLimit {
+    /// The bucket, and the lines that were left out since the last one.
+    state: Mutex<(Bucket, u64)>,
+}
+
+impl Default for LogLimit {
+    fn default() -> Self {
+        Self { state: Mutex::new((Bucket::full(LINES, Instant::now()), 0)) }
+    }
+}
+
+impl LogLimit {
+    /// Returns the number of lines that were left out since the last one; `None` if this one is left out.
+    pub fn take_line(&self) -> Option<u64> {
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        let (bucket, left_out) = &mut *state;
+        if !bucket.wait(now).is_zero() {
+            *left_out += 1;
+            return None;
+        }
+        bucket.take(1, now);
+        Some(std::mem::take(left_out))
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
 use super::hash::{Hash, Work};
+use super::user_source::Refused;
 
 /// Callers that would queue for longer than this are rejected immediately (CONNACK 0x89).
 const LONGEST_WAIT: Duration = Duration::from_secs(3);
@@ -17,10 +18,6 @@ const LONGEST_WAIT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(6);
 /// Assumed duration of one check until one has been measured.
 const FIRST_GUESS: Duration = Duration::from_millis(25);
-
-/// The queue of checks is too long.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Busy;
 
 /// Bounded queue of checks.
 pub(super) struct Hashing {
@@ -44,14 +41,24 @@ impl Hashing {
     /// `None`.
     ///
     /// # Errors
-    /// Returns [`Busy`] if the estimated wait exceeds [`LONGEST_WAIT`], or the real one [`TIMEOUT`].
-    pub(super) async fn find(&self, password: &[u8], hashes: Vec<Hash>, rest: Work) -> Result<Option<usize>, Busy> {
+    /// Returns [`Refused::Busy`] if the estimated wait exceeds [`LONGEST_WAIT`], or the real one [`TIMEOUT`]. Returns
+    /// [`Refused::Limited`] if `is_limited` holds when the check gets its turn.
+    pub(super) async fn find(
+        &self,
+        password: &[u8],
+        hashes: Vec<Hash>,
+        rest: Work,
+        is_limited: impl FnOnce() -> bool,
+    ) -> Result<Option<usize>, Refused> {
         let job = Waiting::new(&self.waiting);
         let ahead = u64::try_from(job.ahead / self.workers).unwrap_or(u64::MAX);
         if Duration::from_nanos(self.each.load(Ordering::Relaxed).saturating_mul(ahead)) > LONGEST_WAIT {
-            return Err(Busy);
+            return Err(Refused::Busy);
         }
-        let Ok(Ok(_permit)) = timeout(TIMEOUT, self.free.acquire()).await else { return Err(Busy) };
+        let Ok(Ok(_permit)) = timeout(TIMEOUT, self.free.acquire()).await else { return Err(Refused::Busy) };
+        if is_limited() {
+            return Err(Refused::Limited);
+        }
         let password = Zeroizing::new(password.to_vec());
         let checked = tokio::task::spawn_blocking(move || {
             let begin = Instant::now();
@@ -61,7 +68,7 @@ impl Hashing {
             }
             (found, begin.elapsed())
         });
-        let Ok((found, took)) = checked.await else { return Err(Busy) };
+        let Ok((found, took)) = checked.await else { return Err(Refused::Busy) };
         let before = self.each.load(Ordering::Relaxed);
         self.each.store(before - before / 8 + nanos(took) / 8, Ordering::Relaxed);
         Ok(found)
@@ -112,16 +119,16 @@ mod tests {
         let hashing = Hashing::new(1);
         let hashes = vec![hash(b"old"), hash(b"new")];
         let rest = Work::of(&hashes);
-        assert_eq!(hashing.find(b"new", hashes.clone(), rest.clone()).await, Ok(Some(1)));
-        assert_eq!(hashing.find(b"other", hashes, rest).await, Ok(None));
+        assert_eq!(hashing.find(b"new", hashes.clone(), rest.clone(), || false).await, Ok(Some(1)));
+        assert_eq!(hashing.find(b"other", hashes, rest, || false).await, Ok(None));
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_far_longer_than_estimated_is_sent_away() {
         let hashing = Hashing::new(1);
         let _busy = hashing.free.acquire().await.unwrap();
-        let found = timeout(2 * TIMEOUT, hashing.find(b"x", vec![hash(b"x")], Work::default())).await;
-        assert_eq!((found, hashing.waiting.load(Ordering::Relaxed)), (Ok(Err(Busy)), 0));
+        let found = timeout(2 * TIMEOUT, hashing.find(b"x", vec![hash(b"x")], Work::default(), || false)).await;
+        assert_eq!((found, hashing.waiting.load(Ordering::Relaxed)), (Ok(Err(Refused::Busy)), 0));
     }
 
     #[tokio::test]
@@ -129,12 +136,14 @@ mod tests {
         let hashing = Arc::new(Hashing::new(1));
         hashing.each.store(nanos(Duration::from_secs(1)), Ordering::Relaxed);
         let permit = hashing.free.acquire().await.unwrap();
-        let wait = |hashing: Arc<Hashing>| async move { hashing.find(b"x", vec![hash(b"x")], Work::default()).await };
+        let wait = |hashing: Arc<Hashing>| async move {
+            hashing.find(b"x", vec![hash(b"x")], Work::default(), || false).await
+        };
         let waiting: Vec<_> = (0..4).map(|_| tokio::spawn(wait(hashing.clone()))).collect();
         while hashing.waiting.load(Ordering::Relaxed) < 4 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(wait(hashing.clone()).await, Err(Busy));
+        assert_eq!(wait(hashing.clone()).await, Err(Refused::Busy));
         waiting.iter().for_each(tokio::task::JoinHandle::abort);
         for task in waiting {
             assert!(task.await.unwrap_err().is_cancelled());

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use covey_contract::access::{CertificateName, MAX_PASSWORD_BYTES};
 use covey_contract::config::Credentials;
 use covey_mqtt::connection::{AuthRequest, AuthStep};
-use tracing::info;
 
 use super::proof::Proof;
+use super::refusals::log_refusal;
 use super::scram::{self, Exchange};
 use super::user_source::{Client, Refused, UserSource};
 use super::users::{Principal, Users};
@@ -162,7 +162,8 @@ impl Access {
     fn service_account(&self, users: &Users, client: &Client<'_>) -> Option<Arc<Principal>> {
         let user = users.get(client.username).filter(|_| self.accepts(Credentials::ServiceAccount))?;
         let verified = user.proofs.valid().find_map(Proof::service_account)?.verify(client.password);
-        let log = |problem: &String| info!(username = client.username, problem, "the token of a client is refused");
+        let log =
+            |problem: &String| log_refusal!(client.username, problem = problem, "the token of a client is refused");
         verified.inspect_err(log).ok().map(|ends| user.until(ends))
     }
 

@@ -25,6 +25,7 @@ mod membership;
 mod observer;
 mod proof;
 mod question;
+mod refusals;
 mod remote;
 mod review;
 mod scram;

@@ -20,7 +20,7 @@ use sha2::Sha256;
 use tokio::time::Instant;
 
 use super::hash::{Hash, Work};
-use super::hashing::{Busy, Hashing};
+use super::hashing::Hashing;
 use super::observer::{AuthMethod, Observer};
 use super::proof::Proof;
 use super::user_source::{Client, Refused};
@@ -99,7 +99,7 @@ impl Passwords {
         if self.is_limited(client.peer) {
             return Err(Refused::Limited);
         }
-        let found = self.find(work, hashes, client.password).await.map_err(|Busy| Refused::Busy)?;
+        let found = self.find(work, hashes, client).await?;
         self.observe(if work.is_empty() { AuthMethod::HmacSha256 } else { AuthMethod::PasswordHash }, begin);
         let hash = found.and_then(|position| hashes.get(position)).ok_or(Refused::Wrong)?;
         self.cache.lock().insert(self.ticket(client, &hash.identity()));
@@ -117,12 +117,14 @@ impl Passwords {
     }
 
     /// Returns the position of the hash that matches among the user's own.
-    async fn find(&self, work: &Work, own: &[&Hash], password: &[u8]) -> Result<Option<usize>, Busy> {
+    async fn find(&self, work: &Work, own: &[&Hash], client: &Client<'_>) -> Result<Option<usize>, Refused> {
         if work.is_empty() {
             return Ok(None);
         }
         let rest = work.without(&Work::of(own.iter().copied()));
-        self.hashing.find(password, own.iter().copied().cloned().collect(), rest).await
+        // Guesses that came at once have all passed the limit before the first of them failed.
+        let is_limited = || self.is_limited(client.peer);
+        self.hashing.find(client.password, own.iter().copied().cloned().collect(), rest, is_limited).await
     }
 
     fn observe(&self, method: AuthMethod, begin: Instant) {
@@ -212,9 +214,23 @@ impl Generations {
 #[cfg(test)]
 mod tests {
     use covey_contract::access::{Document, FORMAT, User, Verifier};
+    use futures::future::join_all;
 
     use super::*;
-    use crate::access::tests::Counts;
+    use crate::access::Failure;
+    use crate::access::tests::{Counts, Disk, apply, argon2id, document, login, user};
+
+    #[tokio::test(start_paused = true)]
+    async fn guesses_that_come_at_once_meet_the_limit_and_right_passwords_do_not() {
+        let (disk, workers) = (Disk::new(), std::thread::available_parallelism().unwrap().get());
+        let access = disk.open();
+        apply(&access, &document(1, vec![user("ann", argon2id("secret"), "a")])).await;
+        let at_once = |password: &'static str| join_all((0..50 + workers).map(|_| login(&access, "ann", password)));
+        assert!(at_once("secret").await.iter().all(Result::is_ok));
+        let guesses = at_once("guess").await;
+        let compared = guesses.iter().filter(|guess| matches!(guess, Err(Failure::BadCredentials))).count();
+        assert!((20..=20 + workers).contains(&compared), "{compared}");
+    }
 
     #[test]
     fn every_user_and_none_costs_the_same() {

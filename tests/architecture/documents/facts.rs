@@ -151,9 +151,9 @@ fn product(text: &str) -> String {
     code
 }
 
-/// Returns the last string of each `info!`, `warn!` and `error!`.
+/// Returns the last string of each `info!`, `warn!`, `error!` and `log_refusal!`.
 fn messages(code: &str) -> Vec<String> {
-    let calls = ["info!(", "warn!(", "error!("].iter().flat_map(|call| code.split(call).skip(1));
+    let calls = ["info!(", "warn!(", "error!(", "log_refusal!("].iter().flat_map(|call| code.split(call).skip(1));
     calls.filter_map(message).collect()
 }
 

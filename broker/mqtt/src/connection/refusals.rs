@@ -2,29 +2,22 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
-use std::num::NonZeroU32;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::close::Rejected;
-use super::pace::rate;
-use crate::rate::Bucket;
-
-/// Lines a second for each reason, so that a flood of one kind hides no refusal of another.
-const LINES: NonZeroU32 = NonZeroU32::new(10).unwrap();
+use crate::rate::LogLimit;
 
 /// The log of the refusals of a node.
 #[derive(Debug)]
 pub(crate) struct RefusalLog {
-    /// By reason, in the order of [`Rejected::ALL`]: its bucket, and the refusals since its last line.
-    reasons: Mutex<Vec<(Bucket, u64)>>,
+    /// By reason, in the order of [`Rejected::ALL`], so that a flood of one kind hides no refusal of another.
+    reasons: Vec<LogLimit>,
 }
 
 impl Default for RefusalLog {
     fn default() -> Self {
-        Self { reasons: Mutex::new(vec![(Bucket::full(rate(LINES), Instant::now()), 0); Rejected::ALL.len()]) }
+        Self { reasons: Rejected::ALL.iter().map(|_| LogLimit::default()).collect() }
     }
 }
 
@@ -41,14 +34,7 @@ impl RefusalLog {
 
     /// Returns the number of refusals that were left out since the last line; `None` if this one is left out.
     fn take_line(&self, rejected: Rejected) -> Option<u64> {
-        let (now, mut reasons) = (Instant::now(), self.reasons.lock());
-        let (bucket, left_out) = reasons.get_mut(rejected as usize)?;
-        if !bucket.wait(now).is_zero() {
-            *left_out += 1;
-            return None;
-        }
-        bucket.take(1, now);
-        Some(std::mem::take(left_out))
+        self.reasons.get(rejected as usize)?.take_line()
     }
 }
 

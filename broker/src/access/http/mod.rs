@@ -25,6 +25,7 @@ use tracing::{info, warn};
 use self::answer::{Answer, Verdict};
 use super::endpoint::{AT_A_TIME, Endpoint, Error, JSON};
 use super::observer::{Source, SourceResult};
+use super::refusals::log_refusal;
 use super::remote::Remote;
 use super::user_source::{Client, Refused, SourceContext, UserSource};
 use super::users::Principal;
@@ -123,15 +124,23 @@ impl Http {
         let _turn = self.remote.turn().await?;
         let answer = self.post(&login).await;
         self.remote.count(SourceResult::of(&answer));
-        answer.map_err(|error| {
-            if error.is_outage() {
-                self.set_down(Some(&error));
-            } else {
-                // The service may fail for this client only.
-                info!(username = client.username, %error, "failed to look up a user at the HTTP service");
-            }
-            Refused::Unavailable
-        })
+        let error = match answer {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        if error.is_outage() && !matches!(error, Error::Connection(_)) {
+            self.set_down(Some(&error));
+            return Err(Refused::Unavailable);
+        }
+        // The service may fail for this client only.
+        log_refusal!(client.username, error = error, "failed to look up a user at the HTTP service");
+        // It may also close the connection for one request only, such as a large one. The request of the probe decides.
+        if error.is_outage()
+            && let Some(error) = self.post(&Login::default()).await.err().filter(Error::is_outage)
+        {
+            self.set_down(Some(&error));
+        }
+        Err(Refused::Unavailable)
     }
 
     /// Notes whether the service answers, and reports changes.

@@ -13,12 +13,13 @@ use covey_contract::config::Authentication;
 use covey_contract::names::HTTP_HEADERS;
 use futures::stream;
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::*;
 use crate::access::tests::injection::hostile_names;
-use crate::access::tests::{Disk, allow, apply, document, hmac, login, may_publish, user};
+use crate::access::tests::{Counts, Disk, PEER, allow, apply, document, hmac, login, may_publish, user};
 use crate::access::{Access, Failure};
 
 async fn answer(headers: HeaderMap, body: Bytes) -> Response {
@@ -116,6 +117,33 @@ async fn without_a_clear_answer_nobody_enters() {
     assert_eq!(login(&access, "ann", "secret").await.unwrap_err(), Failure::Unavailable);
     assert!(begin.elapsed() < Duration::from_secs(1), "nobody waits for a service that does not answer");
     assert!(login(&access, "worker", "secret").await.is_ok());
+}
+
+#[tokio::test]
+async fn a_connection_that_is_closed_for_one_client_is_no_outage_but_a_closed_port_is() {
+    let (disk, listener) = (Disk::new(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let url = format!("http://{}/login", listener.local_addr().unwrap());
+    let credentials = disk.mount.path().into();
+    let settings = Settings { url, credentials, superusers: false, dialect: Dialect::Emqx5, groups: vec![] };
+    let http = Http::open(&settings, SourceContext::new(Arc::new(Counts::default())));
+    let client = Client { username: "eve", password: b"x", client_id: "c1", peer: PEER, certificate: &[] };
+    // It closes the first connection, answers on the second, and then closes its port.
+    let service = tokio::spawn(async move {
+        drop(listener.accept().await.unwrap());
+        let (mut stream, _) = listener.accept().await.unwrap();
+        while stream.read_u8().await.unwrap() != b'}' {}
+        stream.write_all(b"HTTP/1.1 401 Unauthorized\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+    });
+    let begin = Instant::now();
+    assert_eq!(http.login(client).await.err(), Some(Refused::Unavailable));
+    // A stall of the machine can cause a timeout, which is an outage.
+    if begin.elapsed() >= Duration::from_secs(3) {
+        return;
+    }
+    assert!(!http.remote.is_down());
+    service.await.unwrap();
+    assert_eq!(http.login(client).await.err(), Some(Refused::Unavailable));
+    assert!(http.remote.is_down());
 }
 
 #[tokio::test]

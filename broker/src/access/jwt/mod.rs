@@ -20,7 +20,6 @@ use futures::future::{BoxFuture, ready};
 use jsonwebtoken::{Header, Validation, decode_header};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
 
 pub(super) use self::service_account::ServiceAccount;
 
@@ -31,6 +30,7 @@ use super::emqx::list;
 use super::endpoint::Endpoint;
 use super::membership::{self, Membership};
 use super::observer::Observer;
+use super::refusals::log_refusal;
 use super::user_source::{Client, Grant, Refused, SourceContext, UserSource};
 use super::users::Principal;
 
@@ -121,7 +121,7 @@ impl UserSource for Jwt {
         let Ok(header) = decode_header(client.password) else { return Err(Refused::Unknown) };
         let keys = self.keys(&header).ok_or(Refused::Unavailable)?;
         let user = self.admit(&keys, &header, client).map_err(|problem| {
-            info!(username = client.username, problem, "the token of a client is refused");
+            log_refusal!(client.username, problem = problem, "the token of a client is refused");
             Refused::Wrong
         })?;
         if let Keys::Published(published) = &self.keys {

@@ -33,6 +33,7 @@ use self::rows::Found;
 use super::emqx;
 use super::hash::{Hash, Work};
 use super::observer::{AuthMethod, Source, SourceResult};
+use super::refusals::log_refusal;
 use super::remote::{PROBE, RETRY, Remote};
 use super::user_source::{Client, Refused, SourceContext, UserSource};
 use super::users::{Principal, compile_rules};
@@ -100,7 +101,7 @@ impl Sql {
             return Err(compared.err().filter(|refused| *refused != Refused::Wrong).unwrap_or(Refused::Unknown));
         };
         if let Err(problem) = &found.hash {
-            info!(username = client.username, problem, "the password of a user in the database cannot be used");
+            log_refusal!(client.username, problem = problem, "the password of a user in the database cannot be used");
         }
         compared?;
         let hash = found.hash.as_ref().map_err(|_| Refused::Wrong)?;
@@ -163,7 +164,7 @@ impl Sql {
                 self.set_down(Some(&error));
             } else {
                 // Only this client may have a name that the database cannot compare.
-                info!(username = client.username, %error, "failed to look up a user in the database");
+                log_refusal!(client.username, error = error, "failed to look up a user in the database");
             }
             Refused::Unavailable
         })

@@ -1,0 +1,56 @@
+//! Log lines that say why a login failed. Any stranger can cause one, and chooses the user name in it.
+//!
+//! Invariant: each place that logs has a bounded rate, and its lines have a bounded length.
+
+use std::fmt::Display;
+
+/// Bytes that are logged of a user name.
+pub(super) const NAME_BYTES: usize = 256;
+/// Bytes that are logged of a problem. The error of a database can quote the user name.
+pub(super) const PROBLEM_BYTES: usize = 1024;
+
+/// Returns the beginning of a text, of at most `bytes`.
+pub(super) fn cut(text: &dyn Display, bytes: usize) -> String {
+    let mut text = text.to_string();
+    text.truncate(text.floor_char_boundary(bytes));
+    text
+}
+
+/// Logs why a login failed, at level Debug if there are too many. Each use of the macro has its own limit, so that a flood of one
+/// kind hides no line of another.
+macro_rules! log_refusal {
+    ($username:expr, $field:ident = $problem:expr, $message:literal) => {{
+        use std::sync::LazyLock;
+
+        use covey_mqtt::rate::LogLimit;
+        use $crate::access::refusals::{NAME_BYTES, PROBLEM_BYTES, cut};
+
+        static LIMIT: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
+        let (username, text) = (cut(&$username, NAME_BYTES), cut(&$problem, PROBLEM_BYTES));
+        if let Some(left_out) = LIMIT.take_line() {
+            tracing::info!(username, $field = text, left_out = (left_out > 0).then_some(left_out), $message);
+        } else {
+            tracing::debug!(username, $field = text, $message);
+        }
+    }};
+}
+pub(super) use log_refusal;
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_failed_logins_leaves_few_and_short_lines() {
+        let (file, long) = (tempfile::NamedTempFile::new().unwrap(), "部".repeat(2000));
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(file.reopen().unwrap())).finish();
+        tracing::subscriber::with_default(subscriber, || {
+            for _ in 0..200 {
+                log_refusal!(long, problem = long, "refused");
+            }
+        });
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!(log.lines().count(), 100);
+        assert!(log.lines().all(|line| line.len() < 2000));
+    }
+}
