@@ -231,7 +231,7 @@ fn project_candidates<C: Borrow<Candidate>>(
     }
     users.sort_by(|a, b| a.name.cmp(&b.name));
     let document = number(Document { format: FORMAT, revision: 0, users }, previous, seen);
-    let acls = rule_set::outcomes(acls, candidates.iter().map(Borrow::<Candidate>::borrow), &outcomes);
+    let acls = rule_set::outcomes(acls, candidates.iter().map(Borrow::<Candidate>::borrow), &outcomes, &document);
     Ok(Projection { hash: document.hash(), document, bytes, outcomes, changed, acls })
 }
 

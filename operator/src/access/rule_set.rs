@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use covey_contract::access::{Effect, Portion, Rule, SharedUser, USER_BYTES, User, group_of_entry};
+use covey_contract::access::{Document, Effect, Portion, Rule, SharedUser, USER_BYTES, User, group_of_entry};
 use covey_crds::{AclRule, MqttAcl, MqttUser, Subjects, format};
 use kube::ResourceExt as _;
 use kube::core::{Selector, SelectorExt as _};
@@ -147,6 +147,13 @@ impl RuleSet {
             || self.selector.as_ref().is_some_and(|selector| selector.matches(&guest::labels(user)))
     }
 
+    /// Returns whether the entry has the present rules of this set, or these cannot be enforced for any user.
+    fn is_applied_to(&self, entry: &User) -> bool {
+        let Ok(rules) = &self.rules else { return true };
+        let own = entry.portions().1.into_iter().filter(|portion| portion.acl == self.object);
+        own.flat_map(|portion| portion.rules).eq(&rules.for_user(entry.client_id_pattern.is_some()).rules)
+    }
+
     /// Returns whether a user without client id pattern gets less than others.
     fn needs_pattern(&self) -> bool {
         self.rules.as_ref().is_ok_and(|rules| rules.without_pattern.is_some())
@@ -187,6 +194,10 @@ impl Variants {
         let needs_pattern = rules.iter().flat_map(|rule| &rule.topics).any(|topic| topic.contains(CLIENT_ID));
         let without_pattern = needs_pattern.then(|| Numbered::new(rules.iter().map(for_every_client_id)));
         Self { with_pattern: Numbered::new(rules.into_iter().map(Some)), without_pattern }
+    }
+
+    fn for_user(&self, has_pattern: bool) -> &Numbered {
+        self.without_pattern.as_ref().filter(|_| !has_pattern).unwrap_or(&self.with_pattern)
     }
 }
 
@@ -233,8 +244,7 @@ pub(super) fn portions<'a>(
     for set in sets {
         match (&set.rules, former) {
             (Ok(rules), _) => {
-                let all = &rules.with_pattern;
-                let rules = if has_pattern { all } else { rules.without_pattern.as_ref().unwrap_or(all) };
+                let rules = rules.for_user(has_pattern);
                 let portion = Portion { acl: &set.object, numbers: &rules.numbers, rules: &rules.rules };
                 portions.extend((!portion.rules.is_empty()).then_some(portion));
             }
@@ -269,6 +279,7 @@ pub(super) fn outcomes<'a>(
     sets: &[Arc<RuleSet>],
     candidates: impl Iterator<Item = &'a Candidate>,
     users: &BTreeMap<String, Outcome>,
+    document: &Document,
 ) -> BTreeMap<String, AclOutcome> {
     let outcome =
         |set: &Arc<RuleSet>| AclOutcome { problem: set.problem().map(str::to_owned), ..AclOutcome::default() };
@@ -279,6 +290,13 @@ pub(super) fn outcomes<'a>(
         for set in candidate.acls.iter().flatten() {
             let Some(outcome) = outcomes.get_mut(&set.object) else { continue };
             match (group_of_entry(&candidate.username), users.get(&candidate.object)) {
+                (None, Some(Outcome::Invalid { .. })) => {
+                    outcome.users += 1;
+                    // The limit of one user can keep the rules out, too.
+                    if document.user(&candidate.username).is_some_and(|entry| !set.is_applied_to(entry)) {
+                        Affected::add(&mut outcome.without_room, candidate);
+                    }
+                }
                 (None, _) => outcome.users += 1,
                 (Some(group), Some(Outcome::Invalid { problem })) => {
                     outcome.group_problem = Some(format!("the rules of group {group:?} stay as they were: {problem}"));
@@ -316,8 +334,6 @@ impl Candidate {
 
 #[cfg(test)]
 mod tests {
-    use covey_contract::access::Document;
-
     use super::super::{Credential, Origin, Projection, candidate, project};
     use super::*;
     use crate::test_support::{acl, user};

@@ -317,3 +317,20 @@ fn a_full_document_delays_no_revocation() {
     assert_eq!(second.document.users.len(), present + 1);
     assert!(second.changed.contains("u100") && !second.changed.contains("u399"));
 }
+
+#[test]
+fn an_acl_reports_the_user_whose_own_rules_leave_no_room_for_its_deny() {
+    let spec = format!("subjects: {{userSelector: {{}}}}, rules: [{{deny: [Publish], topics: [{}]}}]", "d".repeat(500));
+    let sets = vec![Arc::new(RuleSet::from(&crate::test_support::acl("common", &spec)))];
+    let mut users = [candidate("full", "full", 1), candidate("wrong", "wrong", 2)];
+    let free = covey_contract::access::USER_BYTES - run(None, 0, &users).document.users[0].bytes();
+    users[0].rules = Ok(vec![rule(&"t".repeat(free))]);
+    let first = run(None, 0, &users);
+    assert_eq!(first.outcomes["full"], Outcome::Included);
+    // A user with wrong rules of its own gets the deny, and is not reported.
+    users[1].rules = Err("wrong".into());
+    let users = users.map(|user| Candidate { acls: Some(sets.clone()), ..user });
+    let second = project(Some(&first.document), 0, None, &sets, &users, Timestamp::UNIX_EPOCH).unwrap();
+    assert_eq!(second.document.users.iter().map(|user| user.rules.len()).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(second.acls["common"].without_room, Some(Affected { count: 1, first: "full".into() }));
+}
