@@ -176,7 +176,7 @@ pub(crate) async fn project_users(
     // Uses the document in memory if the record cannot be read, for example after a manual edit.
     let previous = recorded.document.as_ref().or(known).cloned();
     let remembered = known.map_or(0, |document| document.revision);
-    let seen = nodes.iter().map(Node::seen_revision).chain([recorded.revision, remembered]).max().unwrap_or(0);
+    let seen = nodes::seen_revision(nodes, memory.document.as_ref()).max(recorded.revision).max(remembered);
     Box::pin(memory.candidates.issuer.refresh(client, &inputs.users)).await;
     let (mut candidates, mut problems) = memory.candidates.of(&inputs.users, &inputs.user_secrets, &inputs.acls);
     candidates.extend(inputs.unreadable_users.iter().cloned().map(Arc::new));

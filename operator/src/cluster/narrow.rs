@@ -10,7 +10,7 @@ use kube::ResourceExt as _;
 
 use super::access::ProjectedAccess;
 use super::dereference::Inputs;
-use super::nodes::Node;
+use super::nodes::{self, Node};
 use super::validate::Basics;
 use super::{record, user_objects};
 use crate::access::{self, Candidate, Impact};
@@ -72,7 +72,7 @@ pub(crate) fn project(
     let users = user_objects::select(&inputs.users, Some(edited));
     let candidates: Vec<Candidate> =
         users.iter().map(|user| memory.candidates.one(user, &inputs.user_secrets)).collect();
-    let seen = nodes.iter().map(Node::seen_revision).max().unwrap_or(0);
+    let seen = nodes::seen_revision(nodes, memory.document.as_ref());
     let projection = access::amend(access.projection, seen, memory.candidates.acls(), &candidates, Timestamp::now())?;
     let (previous, _) = memory.document.as_ref()?;
     // Too many clients would lose a right: a pass through all users makes the change wait for approval.

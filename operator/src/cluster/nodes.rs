@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use covey_contract::access::Document;
 use covey_contract::names;
 use covey_contract::proto::{AccessChanges, AccessStatus, StatusReply};
 use futures::future::join_all;
@@ -103,12 +104,19 @@ impl Node {
     pub fn revision(&self) -> Option<u64> {
         self.report.as_ref().map(|report| report.access.as_ref().map_or(0, |access| access.revision))
     }
+}
 
-    /// Returns the highest access revision that the node has enforced or refused.
-    pub fn seen_revision(&self) -> u64 {
-        let access = self.report.as_ref().and_then(|report| report.access.as_ref());
-        access.map_or(0, |access| access.revision.max(access.rejected_revision))
-    }
+/// Returns the highest access revision that a node has enforced or refused. `known` is the operator's document with its hash.
+///
+/// A node counts as ahead if it enforces another document under the same number, such as that of a former cluster on its volume:
+/// it takes only a higher revision.
+pub(crate) fn seen_revision(nodes: &[Node], known: Option<&(Document, String)>) -> u64 {
+    let seen = |access: &AccessStatus| {
+        let is_other =
+            known.is_some_and(|(document, hash)| document.revision == access.revision && *hash != access.hash);
+        access.revision.saturating_add(u64::from(is_other)).max(access.rejected_revision)
+    };
+    nodes.iter().filter_map(|node| node.report.as_ref()?.access.as_ref()).map(seen).max().unwrap_or(0)
 }
 
 /// Returns the nodes as their pods show them, one entry per ordinal.
@@ -325,6 +333,23 @@ mod tests {
     use super::super::node_samples::{NOW, at, growing, nodes};
     use super::super::rollout::{self, Step, Terms};
     use super::*;
+
+    #[test]
+    fn a_node_with_another_document_of_the_same_revision_gets_a_higher_one() {
+        let project = |previous: Option<&Document>, seen| {
+            crate::access::project::<crate::access::Candidate>(previous, seen, None, &[], &[], Timestamp::UNIX_EPOCH)
+                .unwrap()
+        };
+        let first = project(None, 0);
+        let known = (first.document, first.hash);
+        for (hash, is_behind) in [(known.1.as_str(), false), ("of-a-former-cluster", true)] {
+            let access = AccessStatus { revision: known.0.revision, hash: hash.into(), ..AccessStatus::default() };
+            let mut all = from_pods("mosaic", 1, &[]);
+            all[0].report = Some(StatusReply { access: Some(access), ..StatusReply::default() });
+            let next = project(Some(&known.0), seen_revision(&all, Some(&known)));
+            assert_eq!(all[0].is_behind(next.document.revision), is_behind, "{hash}");
+        }
+    }
 
     #[test]
     fn the_first_member_is_the_only_voter_until_there_are_three() {
