@@ -38,6 +38,9 @@ use verifiers::{Overlap, is_pending, pending};
 /// Revisions above this are ignored: a forged document can claim any number, but there must be a next revision.
 const MAX_REVISION: u64 = 1 << 53;
 
+/// Overlap of a user whose object is gone or cannot be parsed: a running overlap keeps its end.
+pub(crate) const UNKNOWN_OVERLAP: Duration = Duration::MAX;
+
 /// An `MqttUser` to be projected into the document.
 #[derive(Debug, Clone)]
 pub struct Candidate {

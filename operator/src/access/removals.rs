@@ -12,7 +12,7 @@ use std::time::Duration;
 use covey_contract::access::{Document, SharedUser, checksum};
 use tokio::time::Instant;
 
-use super::{Candidate, Terms};
+use super::{Candidate, Terms, UNKNOWN_OVERLAP};
 
 /// Users that may be removed together without approval from a cluster of any size.
 const MOST: usize = 10;
@@ -128,7 +128,7 @@ impl HeldRemoval {
                 rules: Err("its MqttUser is gone".into()),
                 acls: None,
                 credential: None,
-                overlap: None,
+                overlap: Some(UNKNOWN_OVERLAP),
             })
         })
     }
@@ -197,6 +197,18 @@ mod tests {
         assert_eq!((second.users.len(), cluster.document.users.len()), (18, 80), "another was deleted meanwhile");
         assert_eq!(cluster.pass(Some(&second.revision), false), None);
         assert_eq!(cluster.document.users.len(), 62);
+    }
+
+    #[test]
+    fn a_held_user_keeps_its_previous_password() {
+        let mut cluster = Cluster::new(1);
+        let mut rotated = Candidate { overlap: Some(Duration::from_hours(1)), ..candidate("u0", "u0", 1) };
+        let credential = rotated.credential.as_mut().unwrap();
+        (credential.source, credential.password) = ("u0:2".into(), b"another".to_vec());
+        cluster.document = run(Some(&cluster.document), 0, &[rotated]).document;
+        cluster.nodes = vec![node(&[("u0", 51)])];
+        assert!(cluster.delete(1, None).is_some());
+        assert_eq!(cluster.document.users[0].previous_password().unwrap().1, 3600);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, Client, ResourceExt};
 
-use crate::access::Candidate;
+use crate::access::{Candidate, UNKNOWN_OVERLAP};
 use crate::context::Context;
 use crate::user::{credentials, guest};
 use crate::user_changes::{Changed, UserObject};
@@ -256,7 +256,7 @@ impl UserObjects {
                     rules,
                     acls,
                     credential,
-                    overlap: None,
+                    overlap: Some(UNKNOWN_OVERLAP),
                     quotas: None,
                 });
             }
@@ -289,5 +289,6 @@ mod tests {
         let [later] = &all.unreadable[..] else { panic!("{:?}", all.unreadable) };
         assert_eq!((later.object.as_str(), later.username.as_str()), ("later", "later-login"));
         assert!(later.created.is_some() && later.rules.as_ref().unwrap_err().contains("Observe"));
+        assert_eq!(later.overlap, Some(UNKNOWN_OVERLAP));
     }
 }
