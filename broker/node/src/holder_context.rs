@@ -13,7 +13,7 @@ use crate::lease::{Grant, HolderContext, Renewal};
 use crate::network::Network;
 use crate::publish::{RetainedMessages, Router};
 use crate::tasks::Tasks;
-use crate::transient::{Filters, Incoming};
+use crate::transient::Incoming;
 
 /// Implements [`HolderContext`].
 pub(crate) struct NodeHolderContext {
@@ -23,8 +23,6 @@ pub(crate) struct NodeHolderContext {
     pub(crate) router: Arc<Router>,
     /// Numbers of the retained messages, which begin again with each epoch.
     pub(crate) retained: Arc<RetainedMessages>,
-    /// Subscriptions of the transient sessions on this node.
-    pub(crate) filters: Arc<Filters>,
     /// Streams on which other nodes publish to the transient sessions here.
     pub(crate) incoming: Arc<Incoming>,
     /// Starts the streams to other nodes.
@@ -51,8 +49,7 @@ impl HolderContext for NodeHolderContext {
     }
 
     fn on_epoch(&self, epoch: NodeEpoch) {
-        self.filters.reset(epoch);
-        self.incoming.reset();
+        self.incoming.reset(epoch);
         self.retained.reset(Some(epoch));
         self.router.shards.iter().for_each(|shard| shard.reset(Some(epoch)));
         let over = self.tasks.shutdown().child_token();

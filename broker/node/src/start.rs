@@ -261,7 +261,6 @@ fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
         network: node.network.clone(),
         router: node.router.clone(),
         retained: node.retained.clone(),
-        filters: node.filters.clone(),
         incoming: node.incoming.clone(),
         tasks: node.tasks.clone(),
         lease: fence.lease,

@@ -71,11 +71,12 @@ impl Incoming {
     }
 
     /// Handles a change of this node's epoch: numbers and filters of the former one are void, and its streams end.
-    pub(crate) fn reset(&self) {
-        // Locked to the end, so that no stream of the new epoch begins with the old numbers.
+    pub(crate) fn reset(&self, epoch: NodeEpoch) {
+        // Locked to the end, so that no stream of the new epoch begins with the old numbers or filters.
         let mut over = self.over.lock();
         std::mem::take(&mut *over).cancel();
         self.received.lock().clear();
+        self.filters.reset(epoch);
         self.known.send_modify(HashMap::clear);
     }
 
@@ -111,21 +112,21 @@ impl Incoming {
         let ToTransient::Hello { node, epoch } = frame::decode(&first)? else {
             return Err(Status::invalid_argument("the first frame must be a hello"));
         };
-        let received = {
+        {
+            // Still locked while it follows the filters, or it could get a later epoch together with this number.
             let mut received = self.received_unless(over)?;
             let entry = received.entry(node).or_insert((epoch, 0));
             if entry.0 < epoch {
                 *entry = (epoch, 0);
             }
-            entry.1
-        };
+            self.filters.follow(entry.1, out.clone());
+        }
         let streams = self.streams.lock().entry(node).or_default().clone();
         let stream = {
             let mut streams = streams.lock();
             streams.accepted += 1;
             streams.accepted
         };
-        self.filters.follow(received, out.clone());
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
         let mut unanswered = 0;
         while let Some(frame) = frames.next().await {

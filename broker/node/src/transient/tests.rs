@@ -231,7 +231,7 @@ async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_n
     assert!((&mut serving).now_or_never().is_none());
     send(ToTransient::Known(500));
     send(first());
-    incoming.reset();
+    incoming.reset(NodeEpoch::FIRST);
     serving.await.unwrap_err();
     assert!(incoming.known_by(&[node], 1).now_or_never().is_none());
 
