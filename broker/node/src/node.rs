@@ -303,7 +303,7 @@ impl Node {
     /// of subscriptions, then transfers the leaderships. Each step has a timeout, since a group may have no majority.
     pub fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // `stop` would cancel them, and their wills would come only with the end of this node's epoch.
+            // `stop` would cancel these ends, and their wills would come only with the end of this node's epoch.
             if timeout(DEFERRED_ENDS, self.sessions.finish_deferred_ends()).await.is_err() {
                 info!("the ends of some connections were not committed in time, their wills come late");
             }

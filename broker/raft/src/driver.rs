@@ -130,7 +130,7 @@ impl Driver {
         Ok((Self { shared: Arc::new(shared), checkpoint: None }, progress))
     }
 
-    /// Returns the state machine that it drives.
+    /// Returns the group's state machine.
     pub(super) fn machine(&self) -> Arc<GroupMachine> {
         Arc::clone(&self.shared)
     }
@@ -149,7 +149,7 @@ impl Applier {
 
 /// Work that the driver has to do after a turn.
 enum Next {
-    /// None but the remaining entries.
+    /// The driver goes on with the remaining entries.
     Continue,
     /// A checkpoint is due.
     Checkpoint,
@@ -200,7 +200,7 @@ impl GroupMachine {
         self.applier.try_lock().is_some_and(|applier| applier.is_loaded && applier.applied.last.is_some())
     }
 
-    /// Empties the machine if the last checkpoint has its state, and `allows` agrees. That gets the leader that proposed the
+    /// Empties the machine if the last checkpoint has its state, and `allows` returns true for the leader that proposed the
     /// last applied entry. Blocks.
     pub(super) fn unload(&self, allows: impl FnOnce(LeaderId) -> bool) -> Result<(), StoreError> {
         let _guard = PanicGuard { fatal: &self.fatal, group: self.group };

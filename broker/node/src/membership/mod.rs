@@ -99,11 +99,12 @@ impl Membership {
         let work = async {
             while self.identity.cluster().is_none() {
                 sleep(CHECK_INTERVAL).await;
+                // The operator may have formed the cluster during the sleep.
                 if self.identity.cluster().is_none() {
                     self.try_join().await;
                 }
             }
-            // Side by side: a group that cannot commit its change must not hold up the others. They share their wake-ups.
+            // A group that cannot commit its change must not hold up the others. With one start, they all tick in one wake-up.
             let start = Instant::now();
             join_all(self.node.groups().map(|group| self.keep_voters(group, start))).await;
         };

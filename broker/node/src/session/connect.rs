@@ -90,8 +90,8 @@ impl NodeSessions {
         &self.0.unanswered
     }
 
-    /// Waits until no end of a connection is deferred or, having been deferred, waits for its commit, and no change of
-    /// durable subscriptions is running.
+    /// Waits for the work that outlives its connection: deferred ends, until they are committed, and changes of durable
+    /// subscriptions.
     pub(crate) async fn finish_deferred_ends(&self) {
         self.0.deferred_ends.close();
         self.0.deferred_ends.wait().await;

@@ -22,9 +22,11 @@ use crate::transient::{Admission, Request};
 const REQUEST_PATIENCE: Duration = Duration::from_secs(10);
 
 impl NodeSession {
-    /// Completes a SUBSCRIBE or UNSUBSCRIBE that holds `bytes`. That of a durable session runs in a task: it joins or leaves
-    /// shares after the session's shard has answered, and the connection may have ended by then. Requests without shares run
-    /// there too, because each passes the turn on to the next. A transient session ends with its connection.
+    /// Completes a SUBSCRIBE or UNSUBSCRIBE that holds `bytes` of memory.
+    ///
+    /// The request of a durable session runs in a task: it joins or leaves shares after the session's shard has answered, and
+    /// the connection may have ended by then. A request without shares needs the task too, because the next request may wait
+    /// for it. A transient session needs no task, since it ends with its connection.
     pub(super) fn complete(
         &self,
         bytes: usize,

@@ -252,7 +252,7 @@ impl Incoming {
                 push_frame(&mut outgoing.answers, PONG, payload.len());
                 outgoing.answers.extend(payload);
             }
-            // The shutdown answers it. Until then the packets in front of it are handled, and a failed write would end that.
+            // The shutdown sends the answer. An earlier write could fail before the packets in front of this frame are handled.
             CLOSE => self.is_closed = true,
             _ => {}
         }

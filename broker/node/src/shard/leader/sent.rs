@@ -27,8 +27,13 @@ impl Sent {
     /// Returns whether the client may hold the packet id of the message although this leader has not sent it. Without a PUBREL
     /// it would take the next message with that id for a repetition, and drop it ([MQTT-4.3.3-10]).
     pub(super) fn may_hold_packet_id(self, slot: &Slot) -> bool {
-        self == Self::Perhaps && slot.qos == QoS::ExactlyOnce && !slot.received
+        self == Self::Perhaps && awaits_pubrec(slot)
     }
+}
+
+/// Returns whether the message has QoS 2 and its PUBREC is not committed.
+fn awaits_pubrec(slot: &Slot) -> bool {
+    slot.qos == QoS::ExactlyOnce && !slot.received
 }
 
 /// What was sent to the sessions in one term.
@@ -52,7 +57,7 @@ impl SentMessages {
     pub(super) fn before(&self, id: SessionId, session: &Session, sequence: InboxSeq, slot: &Slot) -> Sent {
         if sequence >= session.profile.dup_below || slot.qos == QoS::AtMostOnce {
             Sent::No
-        } else if self.ends.get(&id).is_some_and(|end| sequence < *end) {
+        } else if self.has_sent(id, sequence) {
             Sent::Yes
         } else if slot.body <= self.inherited {
             Sent::Perhaps
@@ -61,12 +66,15 @@ impl SentMessages {
         }
     }
 
-    /// Returns whether the client may hold the packet id of the message. Unlike [`before`](Self::before), this includes the
-    /// current connection, which a former leader or a former link may have sent the message.
+    /// Returns whether a QoS 2 delivery of the message may have begun on any connection. [`Sent::may_hold_packet_id`] covers only
+    /// earlier connections, but a former leader or link may also have sent the message to the current one.
     pub(super) fn may_have_begun(&self, id: SessionId, sequence: InboxSeq, slot: &Slot) -> bool {
-        slot.qos == QoS::ExactlyOnce
-            && !slot.received
-            && (slot.body <= self.inherited || self.ends.get(&id).is_some_and(|end| sequence < *end))
+        awaits_pubrec(slot) && (slot.body <= self.inherited || self.has_sent(id, sequence))
+    }
+
+    /// Returns whether this leader has noted the message as sent to the session.
+    fn has_sent(&self, id: SessionId, sequence: InboxSeq) -> bool {
+        self.ends.get(&id).is_some_and(|end| sequence < *end)
     }
 
     /// Notes that the session was sent the messages below `end`.

@@ -153,7 +153,7 @@ impl Deliveries {
         !self.postponed.is_empty()
     }
 
-    /// Returns deliveries of the sessions whose next message could not be read or was not looked at, as far as that is possible now.
+    /// Returns deliveries of the sessions that were postponed, as far as that is possible now. Renews [`EXPIRED_BUDGET`].
     pub(super) fn resume(&mut self, state: &ShardState, bodies: &impl ReadBody) -> Vec<Output> {
         self.expired_cost = 0;
         let mut output = Vec::new();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use covey_core::shard::{Inbox, Options, ShardState, Share, ShareId, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 use tokio::time::Instant;
-use tracing::info;
+use tracing::debug;
 
 use super::delivery::Output;
 use crate::shard::link::LinkId;
@@ -156,7 +156,7 @@ impl Shares {
         self.stop_waiting(&held.share, &held.client, held.owner);
         let found = state.share_of(&held.share).filter(|(_, share)| share.members.contains_key(&held.client));
         let Some((id, share)) = found else {
-            info!(client_id = %held.client, filter = %held.share, "the session is no member of its shared subscription");
+            debug!(client_id = %held.client, filter = %held.share, "the session is no member of its shared subscription");
             // Its report would be out of date by the time it is a member.
             let held = HeldMember { number: None, unacknowledged: BTreeSet::new(), ..held };
             self.waiting.entry(held.client.clone()).or_default().push((link, held));
