@@ -98,6 +98,10 @@ pub struct Memory {
     pub(crate) base: Option<narrow::Base>,
     /// [`narrow::answering`] of the last pass, if it has left no status of a user to be written.
     pub(crate) users_reported: Option<Vec<bool>>,
+    /// Key of the user at which the last pass ran out of time to create Secrets.
+    pub(crate) next_secret_to_create: Option<String>,
+    /// Key of the user at which the last pass ran out of time to update Secrets.
+    pub(crate) next_secret_to_update: Option<String>,
     pub(crate) removals: Removals,
     pub(crate) cuts: Cuts,
     /// By name of the user object: the revision since which the user is unchanged.

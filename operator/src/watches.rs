@@ -265,10 +265,26 @@ impl Watches {
         let Some((name, namespace)) = secret.labels().get(names::LABEL_USER).zip(secret.namespace()) else { return };
         let reference = ObjectRef::new(name).within(&namespace);
         let object = self.users.store.get(&reference);
-        let Some(DeserializeGuard(Ok(user))) = object.as_deref() else { return };
+        let Some(DeserializeGuard(Ok(user))) = object.as_deref() else {
+            self.note_unclaimed(&namespace, secret);
+            return;
+        };
         let key = guest::qualified(user.guest_from(), &secret.name_any()).into_owned();
         self.note(user, UserObject::Secret(key), secret.resource_version());
         self.users.wake(reference);
+    }
+
+    /// Notes a Secret whose user is not in the store, for each cluster that may have read it: a pass can list a user before the
+    /// watch reports it. That report starts the pass. [`Self::missed`] would list all users after each deletion of one.
+    fn note_unclaimed(&self, namespace: &str, secret: &Metadata) {
+        for cluster in self.clusters.store.state() {
+            let key = key_of(&ObjectRef::from_obj(&*cluster));
+            let from = (key.0 != namespace).then_some(namespace);
+            if from.is_none() || cluster.0.as_ref().is_ok_and(|cluster| cluster.spec.acl.namespace_selector.is_some()) {
+                let object = UserObject::Secret(guest::qualified(from, &secret.name_any()).into_owned());
+                self.context.user_changes.note(&key, object, secret.resource_version().unwrap_or_default());
+            }
+        }
     }
 
     /// Notes which object of a user has changed. A namespace that is not admitted starts no pass.
@@ -376,6 +392,32 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::lease::WritePermit;
+    use crate::metrics::Metrics;
+    use crate::options::Options;
+    use crate::test_support::cluster;
+    use crate::user_changes::Changed;
+
+    #[tokio::test]
+    async fn a_changed_password_is_noted_before_the_watch_reports_its_user() {
+        let service = tower::service_fn(|_: http::Request<kube::client::Body>| {
+            std::future::pending::<Result<http::Response<kube::client::Body>, std::convert::Infallible>>()
+        });
+        let (client, metrics) = (Client::new(service, "floor"), Metrics::new("test").unwrap());
+        let context = Arc::new(Context::new(client, WritePermit::permanent(), metrics, &Options::default()));
+        let (clusters, _queue, mut writer) = Known::<Clusters>::new();
+        writer.apply_watcher_event(&Event::Apply(DeserializeGuard(Ok(cluster("{acl: {namespaceSelector: {}}}")))));
+        let (users, copies, namespaces) = (Known::new().0, Known::new().0, reflector::store().0);
+        let watches = Watches { context, scope: None, clusters, users, copies, namespaces };
+        let (changes, key) = (&watches.context.user_changes, ("floor".to_owned(), "mosaic".to_owned()));
+        assert_eq!(changes.take(&key), None);
+        for (namespace, noted) in [("floor", "own"), ("press", "press/own")] {
+            let labels = json!({names::LABEL_USER: "ann"});
+            let metadata = json!({"name": "own", "namespace": namespace, "resourceVersion": "7", "labels": labels});
+            watches.on_password(&serde_json::from_value(json!({"metadata": metadata})).unwrap());
+            assert_eq!(changes.take(&key), Some(Changed::from([(UserObject::Secret(noted.into()), "7".to_owned())])));
+        }
+    }
 
     #[test]
     fn a_certificate_concerns_the_clusters_that_present_it() {

@@ -83,10 +83,27 @@ struct WithoutSecret {
     pending: BTreeSet<String>,
 }
 
+/// Begins writes for [`SECRETS_TIME`], and returns the results of those. `writes` are sorted by the key of their user. `next` is
+/// the key at which the last call ran out of time: this call begins there, so that writes that hang or fail do not starve others.
+async fn write_in_turn<F: Future>(mut writes: Vec<(String, F)>, next: &mut Option<String>) -> Vec<F::Output> {
+    let first = writes.partition_point(|(key, _)| Some(key) < next.as_ref());
+    writes.rotate_left(first);
+    let (keys, writes): (Vec<String>, Vec<F>) = writes.into_iter().unzip();
+    let begun = futures::stream::iter(writes).take_until(tokio::time::sleep(SECRETS_TIME));
+    let results: Vec<_> = begun.buffer_unordered(SECRET_WRITES).collect().await;
+    *next = keys.into_iter().nth(results.len());
+    results
+}
+
 /// Creates the Secrets of users whose password the operator generates. A Secret that cannot be created is missing on
 /// this pass, and the status of its user says so. The password of a former user of the same name is not read, because
 /// its Secret is about to be deleted.
-async fn create_secrets(client: &Client, inputs: &mut Inputs) -> WithoutSecret {
+async fn create_secrets(
+    client: &Client,
+    inputs: &mut Inputs,
+    previous: Option<&Document>,
+    next: &mut Option<String>,
+) -> WithoutSecret {
     let mut all = vec![];
     let entries = listeners::binding(&inputs.cluster, inputs.authority.as_deref());
     let mut missing = vec![];
@@ -102,11 +119,13 @@ async fn create_secrets(client: &Client, inputs: &mut Inputs) -> WithoutSecret {
         }
     }
     let mut pending: BTreeSet<String> = missing.iter().map(|(user, _)| guest::key(user).into_owned()).collect();
-    let created: Vec<_> =
-        missing.iter().map(|(user, wanted)| async move { (*user, create(client, user, wanted).await) }).collect();
-    let begun = futures::stream::iter(created).take_until(tokio::time::sleep(SECRETS_TIME));
-    let created: Vec<_> = begun.buffer_unordered(SECRET_WRITES).collect().await;
-    for (user, created) in created {
+    let mut writes = vec![];
+    for (user, wanted) in &missing {
+        let user = *user;
+        writes
+            .push((guest::key(user).into_owned(), async move { (user, create(client, user, wanted, previous).await) }));
+    }
+    for (user, created) in write_in_turn(writes, next).await {
         pending.remove(&*guest::key(user));
         match created {
             Some(Ok(secret)) => inputs.user_secrets.extend(credentials::secret_key(user).map(|key| (key, secret))),
@@ -120,8 +139,17 @@ async fn create_secrets(client: &Client, inputs: &mut Inputs) -> WithoutSecret {
     WithoutSecret { taken: all.into_iter().map(|(user, holder)| taken(user, holder)).collect(), pending }
 }
 
-/// Creates the Secret of a user. Returns who has its name if another object does, and `None` after a failure.
-async fn create(client: &Client, user: &MqttUser, wanted: &Secret) -> Option<Result<Secret, Holder>> {
+/// Creates the Secret of a user. Returns who has its name if another object does, and `None` after a failure or if the user is gone.
+async fn create(
+    client: &Client,
+    user: &MqttUser,
+    wanted: &Secret,
+    previous: Option<&Document>,
+) -> Option<Result<Secret, Holder>> {
+    // The Secret may have been deleted with its user. If the removal is then held, the password of its clients must stay in force.
+    if previous.is_some_and(|document| document.user(user.username()).is_some()) && !still_exists(client, user).await {
+        return None;
+    }
     match apply::create_secret(client, wanted).await {
         Ok(Some(secret)) => Some(Ok(secret)),
         Ok(None) => holder(client, user, wanted).await.map(Err),
@@ -130,6 +158,16 @@ async fn create(client: &Client, user: &MqttUser, wanted: &Secret) -> Option<Res
             None
         }
     }
+}
+
+/// Reads the user again. Returns false if it is deleted or being deleted, and after a failure.
+async fn still_exists(client: &Client, user: &MqttUser) -> bool {
+    let users: Api<MqttUser> = Api::namespaced(client.clone(), &user.namespace().unwrap_or_default());
+    let live = users.get_metadata_opt(&user.name_any()).await;
+    let live = live.inspect_err(|error| tracing::warn!(user = %user.name_any(), %error, "failed to read a user"));
+    live.ok()
+        .flatten()
+        .is_some_and(|live| live.metadata.uid == user.metadata.uid && live.metadata.deletion_timestamp.is_none())
 }
 
 fn taken(user: &MqttUser, holder: Holder) -> (String, Taken) {
@@ -168,13 +206,13 @@ pub(crate) async fn project_users(
     if let Some(access) = narrow::project(cluster, inputs, nodes, memory) {
         return Ok(access);
     }
-    let without = create_secrets(client, inputs).await;
     let read = read_record(client, cluster, inputs, &mut memory.recorded).await;
     read.map_err(|error| Error::Read(Box::new(error)))?;
     let recorded = &memory.recorded.record;
     let known = memory.document.as_ref().map(|(document, _)| document);
     // Uses the document in memory if the record cannot be read, for example after a manual edit.
     let previous = recorded.document.as_ref().or(known).cloned();
+    let without = create_secrets(client, inputs, previous.as_ref(), &mut memory.next_secret_to_create).await;
     let remembered = known.map_or(0, |document| document.revision);
     let seen = nodes::seen_revision(nodes, memory.document.as_ref()).max(recorded.revision).max(remembered);
     Box::pin(memory.candidates.issuer.refresh(client, &inputs.users)).await;
@@ -291,17 +329,17 @@ pub(crate) async fn push(memory: &mut Memory, nodes: &mut [Node], projection: &P
 }
 
 /// Deletes and updates generated Secrets, after the document is recorded. A narrow pass has nothing to do.
-pub(crate) async fn tend_secrets(client: &Client, inputs: &Inputs, access: &ProjectedAccess) {
+pub(crate) async fn tend_secrets(client: &Client, inputs: &Inputs, access: &ProjectedAccess, memory: &mut Memory) {
     if access.only.is_none() {
         delete_replaced_secrets(client, inputs, access).await;
-        complete_secrets(client, inputs, &access.projection.document).await;
+        complete_secrets(client, inputs, &access.projection.document, &mut memory.next_secret_to_update).await;
     }
 }
 
 /// Writes how to connect into the generated Secrets that do not say it: those of an earlier version, and all after a
 /// change of the listener or of its authority. Replaces the passwords that are due. The next pass finds another version
 /// of each and makes one new revision. A failure is logged and retried by the next pass.
-async fn complete_secrets(client: &Client, inputs: &Inputs, document: &Document) {
+async fn complete_secrets(client: &Client, inputs: &Inputs, document: &Document, next: &mut Option<String>) {
     let entries = listeners::binding(&inputs.cluster, inputs.authority.as_deref());
     let now = Timestamp::now();
     let outdated = inputs.users.iter().filter_map(|user| {
@@ -317,22 +355,23 @@ async fn complete_secrets(client: &Client, inputs: &Inputs, document: &Document)
         }
         let metadata =
             json!({"uid": secret.uid(), "resourceVersion": secret.resource_version(), "annotations": annotations});
-        (!data.is_empty())
-            .then(|| (secret.namespace(), secret.name_any(), Patch::Merge(json!({"metadata": metadata, "data": data}))))
-    });
-    let params = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
-    futures::stream::iter(outdated.collect::<Vec<_>>())
-        .take_until(tokio::time::sleep(SECRETS_TIME))
-        .for_each_concurrent(SECRET_WRITES, |(namespace, name, patch)| {
-            let api: Api<Secret> = Api::namespaced(client.clone(), &namespace.unwrap_or_default());
-            let params = params.clone();
-            async move {
-                if let Err(error) = api.patch(&name, &params, &patch).await {
-                    tracing::warn!(secret = %name, %error, "failed to update the secret of a user");
-                }
-            }
+        (!data.is_empty()).then(|| {
+            let patch = json!({"metadata": metadata, "data": data});
+            (guest::key(user).into_owned(), update(client, secret, patch))
         })
-        .await;
+    });
+    let writes: Vec<_> = outdated.collect();
+    write_in_turn(writes, next).await;
+}
+
+/// Patches the Secret of a user, and logs a failure.
+async fn update(client: &Client, secret: &Secret, patch: serde_json::Value) {
+    let api: Api<Secret> = Api::namespaced(client.clone(), &secret.namespace().unwrap_or_default());
+    let params = PatchParams { field_manager: Some(FIELD_MANAGER.into()), ..PatchParams::default() };
+    let name = secret.name_any();
+    if let Err(error) = api.patch(&name, &params, &Patch::Merge(patch)).await {
+        tracing::warn!(secret = %name, %error, "failed to update the secret of a user");
+    }
 }
 
 /// Deletes the generated Secrets of users whose password now comes from another Secret: brokers no longer accept the
@@ -349,6 +388,25 @@ async fn delete_replaced_secrets(client: &Client, inputs: &Inputs, access: &Proj
             Ok(_) => tracing::info!(user = %user.name_any(), secret = %name, "deleted a generated password"),
             Err(kube::Error::Api(status)) if status.is_not_found() => {}
             Err(error) => tracing::warn!(user = %user.name_any(), %error, "failed to delete a generated password"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_that_hang_in_every_pass_do_not_starve_later_ones() {
+        let write = |number: usize| async move {
+            tokio::time::sleep(SECRETS_TIME * 10).await;
+            number
+        };
+        let (mut next, mut tried) = (None, BTreeSet::new());
+        for passes in 1..=3 {
+            let writes = (0..3 * SECRET_WRITES).map(|number| (format!("{number:03}"), write(number))).collect();
+            tried.extend(write_in_turn(writes, &mut next).await);
+            assert_eq!(tried.len(), passes * SECRET_WRITES);
         }
     }
 }

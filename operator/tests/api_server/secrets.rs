@@ -8,13 +8,14 @@ use covey_operator::peer_ca::{Authority, has_uri};
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{Api, Patch, PatchParams, PostParams};
+use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt as _};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;
 
-use super::passes::{context, create_cluster, create_user, document, pass};
-use super::{clusters, started, users};
+use super::interruptions::through;
+use super::passes::{context, context_with, create_cluster, create_user, document, pass};
+use super::{clusters, rights, started, users};
 
 fn secrets(client: &Client) -> Api<Secret> {
     Api::namespaced(client.clone(), "default")
@@ -158,4 +159,36 @@ async fn a_generated_password_is_replaced_once_when_it_is_due_and_the_previous_o
     assert_eq!(password_after_pass().await, second, "no rotation during an overlap");
     let shown = users(client).get("press").await.unwrap().status.unwrap().previous_password.unwrap();
     assert_eq!(document(client).await.users[0].previous_password(), Some((&verifier, shown.valid_until.0.as_second())));
+}
+
+/// The entry of a user whose removal is held must keep the password that its clients have.
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_user_that_is_deleted_during_a_pass_gets_no_new_password() {
+    let server = started().await;
+    let client = &server.client;
+    create_cluster(client, json!({"replicas": 1})).await;
+    create_user(client, "press", json!({})).await;
+    create_user(client, "worker", json!({})).await;
+    pass(&context(client)).await;
+    let before = document(client).await;
+    for name in ["press-mqtt", "worker-mqtt"] {
+        secrets(client).delete(name, &DeleteParams::default()).await.unwrap();
+    }
+    let api = users(client);
+    let deleting = through(rights::operator(client), move |client, request| {
+        let api = api.clone();
+        let lists_passwords = request.uri().query().is_some_and(|query| query.ends_with("covey.io%2Fuser"));
+        async move {
+            // The pass has listed the users by now.
+            if lists_passwords {
+                api.delete("press", &DeleteParams::default()).await.unwrap();
+            }
+            client.send(request).await
+        }
+    });
+    pass(&context_with(deleting)).await;
+    assert!(users(client).get_opt("press").await.unwrap().is_none());
+    assert_eq!(document(client).await.user("press"), before.user("press"));
+    assert!(secrets(client).get_opt("worker-mqtt").await.unwrap().is_some(), "its user still exists");
 }

@@ -244,7 +244,7 @@ impl Pass<'_> {
         self.alerts(&nodes, projection.document.revision, memory).await;
         if recorded.is_ok() {
             access::push(memory, &mut nodes, projection).await;
-            access::tend_secrets(client, &self.inputs, &access).await;
+            access::tend_secrets(client, &self.inputs, &access, memory).await;
         }
         self.resize(&nodes, memory).await;
         self.grow(memory).await;
