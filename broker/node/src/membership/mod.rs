@@ -152,7 +152,8 @@ impl Membership {
             return self.node.raft.set_voters(group, both, learners).await;
         }
         let Some(successor) = status.successor(voters.into_keys()) else { return Ok(()) };
-        info!(%group, %successor, "handing the leadership over, because this node is to leave the group");
-        self.node.raft.transfer_leader(group, successor).await
+        self.node.raft.transfer_leader(group, successor).await?;
+        info!(%group, %successor, "handed the leadership over, because this node is to leave the group");
+        Ok(())
     }
 }

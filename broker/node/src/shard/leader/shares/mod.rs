@@ -12,7 +12,7 @@ use bytes::Bytes;
 use covey_core::shard::{Inbox, Options, ShardState, Share, ShareId, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 use tokio::time::Instant;
-use tracing::debug;
+use tracing::info;
 
 use super::delivery::Output;
 use crate::shard::link::LinkId;
@@ -154,9 +154,8 @@ impl Shares {
     /// If the client is no member, the connection waits for [`open_waiting`](Self::open_waiting).
     pub(super) fn open(&mut self, link: LinkId, held: HeldMember, state: &ShardState) {
         self.stop_waiting(&held.share, &held.client, held.owner);
-        let found = state.share_of(&held.share).filter(|(_, share)| share.members.contains_key(&held.client));
-        let Some((id, share)) = found else {
-            debug!(client_id = %held.client, filter = %held.share, "the session is no member of its shared subscription");
+        let Some((id, share)) = joined_share(&held, state) else {
+            info!(client_id = %held.client, filter = %held.share, "the session is no member of its shared subscription");
             // Its report would be out of date by the time it is a member.
             let held = HeldMember { number: None, unacknowledged: BTreeSet::new(), ..held };
             self.waiting.entry(held.client.clone()).or_default().push((link, held));
@@ -169,7 +168,9 @@ impl Shares {
 
     /// Lets the waiting connections of a client take messages of the shares that it has joined since.
     pub(super) fn open_waiting(&mut self, client: &str, state: &ShardState) {
-        for (link, held) in self.waiting.remove(client).unwrap_or_default() {
+        let waiting = self.waiting.get(client).into_iter().flatten();
+        let joined: Vec<_> = waiting.filter(|(_, held)| joined_share(held, state).is_some()).cloned().collect();
+        for (link, held) in joined {
             self.open(link, held, state);
         }
     }
@@ -277,6 +278,11 @@ impl Shares {
         }
         handed
     }
+}
+
+/// Returns the share that a connection asks for, if its client is a member.
+fn joined_share<'a>(held: &HeldMember, state: &'a ShardState) -> Option<(ShareId, &'a Share)> {
+    state.share_of(&held.share).filter(|(_, share)| share.members.contains_key(&held.client))
 }
 
 impl Handout {
