@@ -104,7 +104,7 @@ pub(super) struct Limits {
     subscriptions: Option<u64>,
     /// The same for queues.
     queues: Option<QueueLimits>,
-    /// Shards of which this node has a replica. One that it has given up is about to be unloaded, so it does not count.
+    /// Shards whose queues count towards the limits of this node, as of the last tick.
     pub(super) held: Vec<ShardId>,
     /// Bytes of all wills at the last reading, and of those admitted since.
     will_bytes: u64,
@@ -134,12 +134,15 @@ fn has_come_near(bytes: u64, limit: u64, was_near: &mut bool) -> bool {
 }
 
 impl Leader {
-    /// Returns the shards of which this node has a replica.
+    /// Returns all shards but those that this node has given up and not unloaded yet. An empty one counts in any case, because the
+    /// node may get its replica, and fill it, before the next call.
     pub(super) fn held_shards(&self) -> Vec<ShardId> {
         let roster = self.meta.roster();
-        let shards =
-            self.raft.groups().into_iter().filter(|group| has_replica(&self.raft, self.raft.node(), *group, &roster));
-        shards.filter_map(GroupId::as_shard).collect()
+        let is_held = |shard: &ShardId| {
+            self.memory.index_bytes(&[*shard]) == 0
+                || has_replica(&self.raft, self.raft.node(), GroupId::shard(*shard), &roster)
+        };
+        self.raft.groups().into_iter().filter_map(GroupId::as_shard).filter(is_held).collect()
     }
 
     /// Frees the memory of the shard if this node has no replica of it any more.
