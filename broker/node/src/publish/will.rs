@@ -105,7 +105,11 @@ impl WillPublisher {
 
     /// Stores the will if it is retained, and routes it. Returns `None` if the lease was lost.
     async fn route(&self, key: &str, will: &Will, epoch: NodeEpoch) -> Option<PendingAck> {
-        let Some(message) = message::decode(&will.body, will.qos, will.retain, None) else {
+        // The decoded message must not live across an await. It is a copy that no limit counts, up to 13 times as large as the
+        // body if that has many user properties, and all wills of a dead node wait here at once.
+        let is_empty =
+            message::decode(&will.body, will.qos, will.retain, None).map(|message| message.payload.is_empty());
+        let Some(is_empty) = is_empty else {
             return Some(PendingAck::default());
         };
         let mut publication = Publication {
@@ -120,7 +124,7 @@ impl WillPublisher {
             body: will.body.clone(),
         };
         if will.retain {
-            let (index, outcome) = self.retained.store(epoch, &publication, message.payload.is_empty()).await.ok()?;
+            let (index, outcome) = self.retained.store(epoch, &publication, is_empty).await.ok()?;
             match outcome {
                 Outcome::Stale | Outcome::Gap { .. } => return None,
                 Outcome::Full => {
@@ -153,7 +157,24 @@ pub(crate) async fn allow_for_receipts(peers: &Peers, topic: &str) {
 
 #[cfg(test)]
 mod tests {
+    use covey_mqtt::session::Message;
+
     use super::*;
+    use crate::window::window;
+
+    fn future_size<'a, F>(_: impl Fn(&'a WillPublisher, &'a str, &'a Will, NodeEpoch) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    #[test]
+    fn a_will_that_waits_holds_no_decoded_message() {
+        let needed = size_of::<Publication>() + size_of_val(&window().relieved());
+        let size = future_size(WillPublisher::route);
+        assert!(
+            size < needed + size_of::<Message>(),
+            "{size} bytes, of which {needed} are the publication and the wait"
+        );
+    }
 
     #[test]
     fn the_author_of_a_will_keeps_its_format() {
