@@ -33,6 +33,8 @@ mod serve;
 mod snapshot;
 mod state_store;
 mod status;
+#[cfg(test)]
+mod tests;
 mod types;
 mod upgrade;
 mod upkeep;

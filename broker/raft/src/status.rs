@@ -20,6 +20,11 @@ impl Group {
         index(self.raft.metrics().borrow_watched().snapshot)
     }
 
+    /// Returns the index up to which the entries of this node's log are known to be committed.
+    pub(super) fn local_commit(&self) -> u64 {
+        index(self.raft.metrics().borrow_watched().local_committed)
+    }
+
     /// Returns the state that the engine last reported.
     pub(super) fn status(&self) -> GroupStatus {
         let metrics = self.raft.metrics();

@@ -62,7 +62,8 @@ async fn look_after(
         if catch_up.is_under_way(&status, group.marks.snapshot_frames.load(Ordering::Relaxed), pinned) {
             pinned = volume.pinned(group.id.get(), volume.catch_up_limit(tuning));
         }
-        if pinned.is_some() && status.purged >= status.commit.max(status.applied) {
+        // Not `status.commit`: a heartbeat raises it beyond the entries that this replica has, and so beyond any purge.
+        if pinned.is_some() && status.purged >= group.local_commit().max(status.applied) {
             relocate(group, volume).await;
         }
         let forced = pinned.unwrap_or(0);

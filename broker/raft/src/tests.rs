@@ -1,0 +1,117 @@
+//! One replica without peers. The tests act as its leaders, and so reach states that depend on timing in a cluster.
+
+use std::path::Path;
+
+use covey_log::segment::{self, Record};
+use covey_types::Ordinal;
+use futures::future::pending;
+use openraft::EntryPayload;
+use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
+
+use super::*;
+use crate::raft::{Append, Entry, LeaderId, LogId, Vote};
+
+const GROUP: GroupId = GroupId::META;
+/// Leader of every term.
+const LEADER: NodeId = NodeId::new(2);
+const MAX_LOG_BEHIND: u64 = 16 << 10;
+
+/// A network on which no peer answers.
+struct NoPeers;
+
+impl Channels for NoPeers {
+    fn channel(&self, _: NodeId, _: Ordinal, _: Purpose) -> BoxFuture<'_, Result<Channel, ChannelError>> {
+        Box::pin(pending())
+    }
+
+    fn ended(&self, _: NodeId, _: Ordinal) -> BoxFuture<'_, Result<(), ChannelError>> {
+        Box::pin(pending())
+    }
+}
+
+/// A state machine without state.
+struct Stateless;
+
+impl StateMachine for Stateless {
+    fn apply(&mut self, _: u64, _: &Bytes, _: &mut Rows) -> Result<Bytes, StoreError> {
+        Ok(Bytes::new())
+    }
+
+    fn on_readable(&mut self) {}
+
+    fn load(
+        &mut self,
+        _: u64,
+        _: &mut dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>>,
+    ) -> Result<(), StoreError> {
+        Ok(())
+    }
+}
+
+fn id(term: u64, index: u64) -> LogId {
+    LogId::new(LeaderId { term, node_id: LEADER }, index)
+}
+
+fn blank(term: u64, index: u64) -> Entry {
+    openraft::Entry { log_id: id(term, index), payload: EntryPayload::Blank }
+}
+
+fn open_log(dir: &Path) -> Log {
+    let mut options = segment::Options::new(Arc::new(|error| panic!("{error}")));
+    options.segment_bytes = 8 << 10;
+    Log::open(&dir.join("log"), options).unwrap().0
+}
+
+async fn start(dir: &Path, log: &Log) -> RaftGroups {
+    let machine: Box<dyn StateMachine> = Box::new(Stateless);
+    let options = Options {
+        node: NodeId::new(1),
+        dir: dir.to_owned(),
+        log: log.clone(),
+        timing: Timing::default(),
+        tuning: Tuning { max_log_behind: MAX_LOG_BEHIND, check_every: Duration::from_millis(20), ..Tuning::default() },
+        storage: Storage::default(),
+        channels: Arc::new(NoPeers),
+        machines: vec![(GROUP, machine)],
+        fatal: Arc::new(|_, reason| panic!("{reason}")),
+        supervisor: Supervisor::new(|reason| panic!("{reason}")),
+        shutdown: CancellationToken::new(),
+    };
+    RaftGroups::start(options).await.unwrap()
+}
+
+/// Sends a request as the leader of `term`. The replica must accept it.
+async fn append(replica: &RaftGroups, term: u64, prev: Option<LogId>, entries: Vec<Entry>, commit: Option<LogId>) {
+    let request = Append { vote: Vote::new_committed(term, LEADER), prev_log_id: prev, leader_commit: commit, entries };
+    let group = replica.group(GROUP).unwrap();
+    assert!(group.raft.append_entries(request).await.unwrap().is_success());
+}
+
+async fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !holds() {
+        assert!(Instant::now() < deadline, "{what}");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn uncommitted_entries_do_not_pin_the_log_after_a_heartbeat_with_a_later_commit() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open_log(dir.path());
+    let replica = start(dir.path(), &log).await;
+    append(&replica, 1, None, vec![blank(1, 0), blank(1, 1)], None).await;
+    append(&replica, 2, None, Vec::new(), Some(id(2, 100))).await;
+    eventually("the heartbeat did not raise the commit index", || replica.status(GROUP).commit == 100).await;
+    // Another group moves the end of the log away.
+    for first_index in 0..6 {
+        let entries = vec![Bytes::from(vec![0_u8; 8 << 10])];
+        log.write(vec![Record::Entries { group: 9, first_index, entries }]).await.unwrap();
+    }
+    let is_free = || log.pinned(MAX_LOG_BEHIND).iter().all(|pin| pin.group != GROUP.get());
+    eventually("the entries hold their segment", is_free).await;
+    assert_eq!(log.group(GROUP.get()).read(0..u64::MAX, usize::MAX).unwrap().len(), 2);
+    replica.stop().await;
+    log.close();
+}
