@@ -134,13 +134,16 @@ impl Group {
         id: GroupId,
         machine: Box<dyn StateMachine>,
         store: GroupStore,
-        log: LogStore,
+        mut log: LogStore,
     ) -> Result<Self, StartError> {
         let failed = |reason: String| StartError::Group { group: id, reason };
         let store = Arc::new(store);
         let (fatal, serves_reads) = (Arc::clone(&parts.context.fatal), machine.serves_reads());
         let opened = Driver::open(id, machine, Arc::clone(&store), &log, fatal);
         let (driver, progress) = opened.map_err(|error| failed(chain(&error)))?;
+        // After `Driver::open`, which refuses a state that is behind the purged entries.
+        let applied = store.applied().last;
+        log.align_with(applied).await.map_err(|error| failed(chain(&error)))?;
         let machine = driver.machine();
         let (context, rate, marks) = (Arc::clone(&parts.context), Arc::clone(&parts.rate), Arc::default());
         let factory = Factory { context, group: id, rate, marks: Arc::clone(&marks), serves_reads };

@@ -41,6 +41,23 @@ impl LogStore {
         self.view.purged().map(|(_, id)| decode(&id)).transpose()
     }
 
+    /// Makes the log continue after `applied`, the position of the state. A log that lacks this entry, or has another one at its
+    /// index, is emptied: the state replaces the entries up to there, and later ones cannot be committed.
+    ///
+    /// A crash between the installation of a snapshot and its purge leaves such a log. openraft repairs it only if the log ends
+    /// below `applied` in both term and index.
+    pub(super) async fn align_with(&mut self, applied: Option<LogId>) -> io::Result<()> {
+        let Some(applied) = applied else { return Ok(()) };
+        let next = applied.index.saturating_add(1);
+        let entry = self.read(applied.index..next, 0).await?.pop();
+        if entry.is_some_and(|entry| entry.log_id == applied) || self.purged()? == Some(applied) {
+            return Ok(());
+        }
+        // The next start repeats this if the records are lost.
+        self.submit_unwaited(Record::Truncate { group: self.group, from_index: next });
+        self.purge(applied).await
+    }
+
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let encoded = if let Some(cached) = self.view.read_cached(range.clone(), max_bytes) {
             cached

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
 use super::*;
-use crate::raft::{Append, Entry, LeaderId, LogId, Vote};
+use crate::raft::{Append, Entry, LeaderId, LogId, StoredMembership, Vote, encode, encode_entry};
+use crate::state_store::{Applied, Step};
 
 const GROUP: GroupId = GroupId::META;
 /// Leader of every term.
@@ -114,4 +115,33 @@ async fn uncommitted_entries_do_not_pin_the_log_after_a_heartbeat_with_a_later_c
     assert_eq!(log.group(GROUP.get()).read(0..u64::MAX, usize::MAX).unwrap().len(), 2);
     replica.stop().await;
     log.close();
+}
+
+/// Writes a state whose position is `last`, as the installation of a snapshot does.
+fn write_state(dir: &Path, last: LogId) {
+    let store = StateStore::open(dir, 1000, mpsc::channel(1).0).unwrap().group(GROUP).unwrap();
+    let applied = Applied { last: Some(last), membership: StoredMembership::default() };
+    store.collect(Step { changes: &mut Rows::new(), applied: &applied, entry_bytes: 0, row_bytes: None });
+    store.checkpoint().unwrap();
+}
+
+#[tokio::test]
+async fn a_replica_follows_after_a_crash_between_a_snapshot_and_its_purge() {
+    let snapshot = id(2, 10);
+    // Term and last index of the log, and its last index after the start. Only the log of term 2 agrees with the snapshot.
+    for (term, last, expected) in [(3, 5, 10), (3, 12, 10), (1, 12, 10), (2, 12, 12)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (log, group) = (open_log(dir.path()), GROUP.get());
+        let entries = (0..=last).map(|index| encode_entry(&blank(term, index)).unwrap()).collect();
+        let vote = Record::Vote { group, data: encode(&Vote::new_committed(4, LEADER)).unwrap() };
+        log.write(vec![Record::Entries { group, first_index: 0, entries }, vote]).await.unwrap();
+        write_state(dir.path(), snapshot);
+
+        let replica = start(dir.path(), &log).await;
+        assert_eq!(log.group(group).last_index(), Some(expected), "the log ended at {last} in term {term}");
+        append(&replica, 4, Some(snapshot), vec![blank(4, 11)], Some(id(4, 11))).await;
+        eventually("the next entry is not applied", || replica.status(GROUP).applied == 11).await;
+        replica.stop().await;
+        log.close();
+    }
 }
