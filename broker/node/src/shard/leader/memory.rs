@@ -106,8 +106,7 @@ pub(super) struct Limits {
     queues: Option<QueueLimits>,
     /// Shards whose queues count towards the limits of this node, as of the last tick.
     pub(super) held: Vec<ShardId>,
-    /// Bytes of all wills at the last reading, and of those admitted since.
-    will_bytes: u64,
+    wills: WillBytes,
     /// True while the warning that subscriptions are near their limit need not be repeated.
     has_warned_of_subscriptions: bool,
     /// The same for queues.
@@ -120,10 +119,40 @@ impl Limits {
             held,
             subscriptions: state.subscription_limit(),
             queues: state.queue_limits(),
-            will_bytes: state.will_bytes(),
+            wills: WillBytes::of(state),
             has_warned_of_subscriptions: false,
             has_warned_of_queues: false,
         }
+    }
+}
+
+/// Bytes of the wills of a shard, due ones included.
+#[derive(Debug)]
+struct WillBytes {
+    /// At the last reading, plus the growth that was admitted since.
+    held: u64,
+    /// Of the wills that were replaced since. They may be due, and then stay until their receivers have answered.
+    replaced: u64,
+}
+
+impl WillBytes {
+    fn of(state: &ShardState) -> Self {
+        Self { held: state.will_bytes(), replaced: 0 }
+    }
+
+    /// Returns whether there is room for a will of `bytes` in place of one of `former` bytes, and counts it if so.
+    ///
+    /// A will that is no larger than the former one has room up to twice the limit. So all clients of a dead node can return, but a
+    /// client that keeps taking its own session over cannot pile up due wills.
+    fn admit(&mut self, memory: &Memory, bytes: u64, former: u64) -> bool {
+        let limit = if bytes <= SMALL_WILL_BYTES { memory.will_limit() } else { memory.large_will_limit() };
+        let growth = bytes.saturating_sub(former);
+        let has_room = (growth == 0 || self.held < limit) && self.held + self.replaced < 2 * memory.will_limit();
+        if has_room {
+            self.held += growth;
+            self.replaced += bytes - growth;
+        }
+        has_room
     }
 }
 
@@ -174,7 +203,7 @@ impl Leader {
 
     /// Reads the bytes of the wills anew, and logs when subscriptions or queues come near their limit.
     pub(super) fn watch_memory(&self, term: &mut Term, state: &ShardState) {
-        term.limits.will_bytes = state.will_bytes();
+        term.limits.wills = WillBytes::of(state);
         let (shard, bytes, limit) = (self.shard.get(), state.subscription_bytes(), self.memory.subscription_limit());
         if has_come_near(bytes, limit, &mut term.limits.has_warned_of_subscriptions) {
             warn!(
@@ -196,17 +225,9 @@ impl Leader {
         }
     }
 
-    /// Returns whether there is room for a will, and counts it if so. There is always room for one that is no larger than the
-    /// one that it replaces.
+    /// Returns whether there is room for a will, and counts it if so.
     pub(super) fn admit_will(&self, term: &mut Term, will: &Will, former: Option<&Will>) -> bool {
-        let bytes = will.bytes();
-        let limit = if bytes <= SMALL_WILL_BYTES { self.memory.will_limit() } else { self.memory.large_will_limit() };
-        let growth = bytes.saturating_sub(former.map_or(0, Will::bytes));
-        let has_room = growth == 0 || term.limits.will_bytes < limit;
-        if has_room {
-            term.limits.will_bytes += growth;
-        }
-        has_room
+        term.limits.wills.admit(&self.memory, will.bytes(), former.map_or(0, Will::bytes))
     }
 }
 
@@ -215,6 +236,16 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_client_that_keeps_taking_itself_over_cannot_pile_up_wills() {
+        let memory = Memory::new(8 * MIB, vec![ShardReplica::new().0]);
+        let mut wills = WillBytes { held: 8 * MIB, replaced: 0 };
+        assert!(!wills.admit(&memory, 100, 0), "the limit is reached");
+        let admitted = (0..100).take_while(|_| wills.admit(&memory, MIB, MIB)).count();
+        assert_eq!(admitted, 8, "each present will can be replaced once");
+        assert!(!WillBytes { held: 16 * MIB, replaced: 0 }.admit(&memory, MIB, MIB), "the former ones are still due");
+    }
 
     #[test]
     fn a_shard_may_grow_by_its_part_of_what_is_free_and_a_small_change_needs_no_new_grant() {
