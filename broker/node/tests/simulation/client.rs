@@ -30,7 +30,7 @@ const SHARES: [&str; 2] = ["$share/workers/1/1", "$share/workers/0/2"];
 /// Topics of each publisher. The messages of the first are retained.
 const TOPICS: usize = 3;
 /// Most incomplete publishes of a publisher.
-const WINDOW: usize = 6;
+const WINDOW: usize = 16;
 /// Longest time between two turns of a client, in milliseconds.
 const SLEEP_MS: u64 = 40;
 
@@ -60,18 +60,18 @@ pub(crate) enum Role {
 
 /// Relative rate at which clients begin operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
-    /// They only complete what they have begun.
-    Finish = 0,
-    Calm = 1,
-    /// Around the start of a fault, so that it meets operations at every stage.
-    Rush = 10,
-}
+pub(crate) struct Pace(pub(crate) u32);
 
 impl Pace {
+    /// They only complete what they have begun.
+    pub(crate) const FINISH: Self = Self(0);
+    pub(crate) const CALM: Self = Self(1);
+    /// Around the start of a fault, so that it meets operations at every stage.
+    pub(crate) const RUSH: Self = Self(10);
+
     /// Returns `true` once in so many turns of a calm client.
     fn once_in(self, turns: u32) -> bool {
-        rand::random_ratio(self as u32, turns)
+        rand::random_ratio(self.0, turns)
     }
 }
 
@@ -90,6 +90,8 @@ pub(crate) struct Client {
     pub(crate) role: Role,
     /// Of its publishes and subscriptions.
     qos: QoS,
+    /// Most messages that it publishes at once.
+    pub(crate) burst: usize,
     /// Delay of its wills.
     pub(crate) will_delay: Duration,
     connection: Option<Connection>,
@@ -122,6 +124,7 @@ impl Client {
             number,
             role,
             qos,
+            burst: 1,
             will_delay: Duration::ZERO,
             connection: None,
             session: None,
@@ -167,7 +170,7 @@ impl Client {
             self.renew_patience();
         }
         // Without faults it has no reason to leave, and a new connection would hide one that hangs.
-        let is_impatient = pace != Pace::Finish && now() > self.deadline;
+        let is_impatient = pace != Pace::FINISH && now() > self.deadline;
         if self.role != Role::TransientWatcher && (is_impatient || pace.once_in(800)) {
             return self.leave(rand::random());
         }
@@ -208,7 +211,7 @@ impl Client {
         match self.role {
             Role::Publisher if pace.once_in(50) => {
                 let topic = rand::random_range(0..TOPICS);
-                for _ in 0..rand::random_range(1..=3) {
+                for _ in 0..rand::random_range(1..=self.burst) {
                     self.prompt(&format!("{}/{topic}", self.number));
                 }
             }

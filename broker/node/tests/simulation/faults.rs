@@ -5,10 +5,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use covey_node::Node;
-use covey_types::GroupId;
 use rand::rngs::StdRng;
-use rand::seq::{IteratorRandom as _, SliceRandom as _};
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::client::{OPERATIONS, Pace};
@@ -16,19 +14,21 @@ use crate::disk::Unsynced;
 use crate::history::{Event, count, counted, record};
 use crate::machine::Machine;
 use crate::network::Link;
+use crate::plan::Plan;
 use crate::scheduler::now;
-use crate::schedules;
 use crate::world::World;
 
+/// Name of the count of faults that cut links.
+pub(crate) const PARTITIONS: &str = "partitions";
 /// Faults go on until the clients have completed this many operations.
 const MIN_OPERATIONS: u64 = 1000;
-/// Rounds of all faults in which they have to get there.
-const MAX_ROUNDS: usize = 10;
+/// Time in which they have to get there.
+const LIMIT: Duration = Duration::from_mins(10);
 /// Time before and after the start of a fault in which clients rush.
 const RUSH: Duration = Duration::from_millis(120);
 
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+pub(crate) enum Fault {
     /// A node is cut off in both directions.
     Isolation,
     /// Nothing reaches a node.
@@ -62,102 +62,74 @@ enum Fault {
     Resize,
 }
 
-/// The faults of which each round has two, besides one orderly stop. A disk is lost at most once in a seed, so that a majority is
-/// always left.
-const ROUND: [Fault; 15] = [
-    Fault::Isolation,
-    Fault::CutInbound,
-    Fault::CutOutbound,
-    Fault::CutPair,
-    Fault::CutOneWay,
-    Fault::SlowLinks,
-    Fault::BrokenConnections,
-    Fault::Pause,
-    Fault::Kill,
-    Fault::PowerCut,
-    Fault::Blackout,
-    Fault::InterruptedWrite,
-    Fault::SlowDisk,
-    Fault::FailingDisk,
-    Fault::StalledConnections,
-];
-
 /// Runs a seed, with the files of its machines below `root`.
 pub(crate) fn run(seed: u64, root: &Path) {
-    let mut plan = StdRng::seed_from_u64(seed);
-    let nodes = if seed % 5 == 3 { 5 } else { 3 };
-    let mut world = World::new(nodes, root);
-    world.run_for(Duration::from_secs(2));
-    if seed % 8 == 6 && nodes == 3 {
-        unbalance(&mut world);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let plan = Plan::of(seed, &mut rng);
+    tracing::info!(plan.nodes, ?plan.write_time, ?plan.link_delay, ?plan.pace, plan.burst, ?plan.kinds);
+    let mut world = World::new(&plan, root);
+    if let Some(schedule) = plan.schedule {
+        schedule(&mut world);
     }
-    schedules::refuse_an_entry(&mut world);
-    if nodes == 5 {
-        schedules::end_an_epoch_during_a_will(&mut world);
-    }
-    if seed % 4 == 2 && nodes == 3 {
-        schedules::outwait_an_entry(&mut world);
-    }
-    if seed % 4 == 1 {
-        roll_back(&mut world, plan.random_range(0..nodes));
-    }
-    let mut lost_disk =
-        seed.is_multiple_of(2).then_some(if seed % 8 == 4 { Fault::FlippedBit } else { Fault::LostDisk });
+    world.pace = plan.pace;
     let mut healed = now();
-    for _ in 0..MAX_ROUNDS {
-        let mut faults: Vec<Fault> =
-            ROUND.into_iter().chain(ROUND).chain([Fault::OrderlyStop]).chain(lost_disk.take()).collect();
-        if nodes == 5 {
-            faults.extend([Fault::Resize; 6]);
-        }
-        faults.shuffle(&mut plan);
-        for fault in faults {
-            let node = plan.random_range(0..nodes);
-            let other = (node + plan.random_range(1..nodes)) % nodes;
-            // Around an election timeout, a lease, or the end of an epoch.
-            let longest = [300, 1000, 1000, 2000, 5000, 13_000][plan.random_range(0..6)];
-            let length = Duration::from_millis(plan.random_range(longest / 4..longest));
-            // A fault shows little in a cluster that does not serve.
-            if plan.random_ratio(3, 4) {
-                world.recover(now() + Duration::from_secs(3));
-            }
-            // So that there is something to lose.
-            if matches!(fault, Fault::Blackout) {
-                world.machines.iter_mut().for_each(|machine| machine.slow_until = now() + RUSH);
-            }
-            rush(&mut world);
-            healed = healed.max(now() + length);
-            inject(&mut world, fault, (node, other), now() + length);
-            rush(&mut world);
-            world.run_for(length * plan.random_range(0..100) / 100);
-            move_leaders(&world);
-        }
-        if counted(OPERATIONS) >= MIN_OPERATIONS {
-            world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
-            world.run_for(healed.saturating_sub(now()) + Duration::from_secs(2));
-            // A node with an empty disk is not admitted while it is to retire.
-            if nodes == 5 && counted("lost disks") > 0 {
-                grow(&mut world);
-            }
-            return world.finish();
-        }
+    for fault in &plan.faults {
+        healed = healed.max(strike(&mut world, *fault, &mut rng));
     }
-    panic!("progress: only {} client operations", counted(OPERATIONS));
+    let end = now() + LIMIT;
+    while counted(OPERATIONS) < MIN_OPERATIONS {
+        assert!(now() < end, "progress: only {} client operations", counted(OPERATIONS));
+        healed = healed.max(strike(&mut world, *plan.kinds.choose(&mut rng).unwrap(), &mut rng));
+    }
+    world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
+    work_for(&mut world, healed.saturating_sub(now()));
+    // A node with an empty disk is not admitted while it is to retire.
+    if plan.nodes == 5 && counted("lost disks") > 0 {
+        grow(&mut world);
+    }
+    world.finish();
+}
+
+/// Injects a fault and runs for a part of its length. Returns the time at which it ends.
+fn strike(world: &mut World, fault: Fault, rng: &mut StdRng) -> Duration {
+    let nodes = world.machines.len();
+    let node = rng.random_range(0..nodes);
+    let other = (node + rng.random_range(1..nodes)) % nodes;
+    // Around an election timeout, a lease, or the end of an epoch.
+    let longest = [300, 1000, 1000, 2000, 5000, 13_000][rng.random_range(0..6)];
+    let length = Duration::from_millis(rng.random_range(longest / 4..longest));
+    move_leaders(world);
+    // A fault shows little in a cluster that does not serve.
+    if rng.random_ratio(3, 4) {
+        world.recover(now() + Duration::from_secs(3));
+    }
+    // So that there is something to lose.
+    if matches!(fault, Fault::Blackout) {
+        world.machines.iter_mut().for_each(|machine| machine.slow_until = now() + RUSH);
+    }
+    rush(world);
+    let until = now() + length;
+    inject(world, fault, (node, other), until);
+    rush(world);
+    work_for(world, length * rng.random_range(0..100) / 100);
+    until
+}
+
+/// Runs for a time, at a calm pace once the clients have completed enough operations.
+fn work_for(world: &mut World, time: Duration) {
+    let end = now() + time;
+    while now() < end {
+        if counted(OPERATIONS) >= MIN_OPERATIONS {
+            world.pace = Pace::CALM;
+        }
+        world.run_for(RUSH.min(end.saturating_sub(now())));
+    }
 }
 
 fn rush(world: &mut World) {
-    world.pace = Pace::Rush;
+    let usual = std::mem::replace(&mut world.pace, Pace::RUSH);
     world.run_for(RUSH);
-    world.pace = Pace::Calm;
-}
-
-/// Puts an older copy of a disk back. No other fault comes in between, since only a node that has heard of the newer disk
-/// refuses the copy (docs/adr/0015-outdated-disks.md).
-fn roll_back(world: &mut World, node: usize) {
-    let copy = world.machines[node].copy_disk();
-    world.run_for(Duration::from_secs(4));
-    world.machines[node].roll_back(copy);
-    world.run_until("the older disk is refused", |world| !world.machines[node].is_rolled_back);
+    world.pace = usual;
 }
 
 /// Asks a node to set the size of the cluster. The request may fail.
@@ -177,34 +149,12 @@ fn grow(world: &mut World) {
     });
 }
 
-/// Gives one node all three shards, as a rollout can, and waits until the others have got their shares.
-fn unbalance(world: &mut World) {
-    let shards = |node: &Node| node.groups_led().filter_map(GroupId::as_shard).count();
-    let first = |world: &World| shards(world.machines[0].node().unwrap());
-    world.run_until("one node leads all shards", |world| {
-        for machine in &world.machines[1..] {
-            machine.spawn(|(node, _)| async move {
-                let (first, group) = (node.members_by_ordinal().into_values().next(), node.groups_led().last());
-                if let (Some(first), Some(group)) = (first, group) {
-                    drop(node.transfer_leader(group, first).await);
-                }
-            });
-        }
-        first(world) == 3
-    });
-    world.run_for(Duration::from_secs(9));
-    assert_eq!(first(world), 3, "a shard has moved early");
-    world.run_until("the leaders are spread", |world| {
-        world.machines.iter().filter_map(Machine::node).all(|node| shards(node) == 1)
-    });
-    count("spread leaders");
-}
-
 fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration) {
     tracing::info!(?fault, node, other, ?until);
     count(&format!("{fault:?}"));
     let links = links_of(world, node);
     let cut = |is_cut: &dyn Fn(Link) -> bool| {
+        count(PARTITIONS);
         links.iter().filter(|link| is_cut(**link)).for_each(|link| world.network.cut(*link, until));
     };
     if matches!(fault, Fault::Isolation | Fault::CutInbound) {

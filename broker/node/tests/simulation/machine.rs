@@ -45,6 +45,8 @@ pub(crate) struct Machine {
     process: Option<Process>,
     /// Time until which no process runs or starts.
     paused_until: Duration,
+    /// Mean time of a write of the log.
+    write_time: Duration,
     /// Time until which a write takes a long time.
     pub(crate) slow_until: Duration,
     /// Time until which the log writes nothing.
@@ -75,7 +77,13 @@ struct Stop {
 }
 
 impl Machine {
-    pub(crate) fn new(ordinal: usize, config: Arc<Config>, network: Network, root: &Path) -> Self {
+    pub(crate) fn new(
+        ordinal: usize,
+        config: Arc<Config>,
+        network: Network,
+        write_time: Duration,
+        root: &Path,
+    ) -> Self {
         let dir = root.join(ordinal.to_string());
         let (disk, is_failing, is_damaged, is_rolled_back, process, paused_until, slow_until) = Default::default();
         Self {
@@ -89,6 +97,7 @@ impl Machine {
             is_rolled_back,
             process,
             paused_until,
+            write_time,
             slow_until,
             stalled_until: Duration::ZERO,
             fsyncs_left: None,
@@ -136,7 +145,7 @@ impl Machine {
             self.crash(Unsynced::Kept);
             return self.pause(restart);
         }
-        let write_time = Duration::from_millis(if now() < self.slow_until { 300 } else { 4 });
+        let write_time = if now() < self.slow_until { Duration::from_millis(300) } else { self.write_time };
         if now() >= self.stalled_until && once_in(write_time) {
             process.writer.step();
         }

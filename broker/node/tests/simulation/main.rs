@@ -1,8 +1,8 @@
 //! A cluster under one seed: real nodes on simulated clocks, disks and links, with clients, faults and a checker.
 //!
 //! ```text
-//!  faults ─► world ─┬─ clients ══ connection ── node ── log ── disk        history ─► covey-checker
-//!                   └─ network ════════════════╝  (a machine, with a scheduler of its own)
+//!  plan ─► faults ─► world ─┬─ clients ══ connection ── node ── log ── disk        history ─► covey-checker
+//!                           └─ network ════════════════╝  (a machine, with a scheduler of its own)
 //! ```
 //!
 //! Each seed runs in a process of its own, with `preload.c`. docs/simulation.md says how to run and replay seeds, and what
@@ -21,6 +21,7 @@ mod files;
 mod history;
 mod machine;
 mod network;
+mod plan;
 mod scheduler;
 mod schedules;
 mod world;
@@ -36,9 +37,33 @@ use covey_log::segment;
 use tempfile::TempDir;
 
 /// Seeds that run unless `COVEY_SEEDS` names others.
-const SEEDS: Range<u64> = 0..8;
+const SEEDS: Range<u64> = 0..16;
 /// Real time after which the process of a seed is ended, as `timeout` reads it.
 const TIME_LIMIT: &str = "10m";
+
+/// Faults that must occur, and cases that the checker must judge, in [`SEEDS`] and in each hundred of a longer range.
+const EXPECTED: [&str; 20] = [
+    "elections",
+    "crashes",
+    faults::PARTITIONS,
+    "takeovers",
+    "snapshots received",
+    "lost disks",
+    "disks rolled back",
+    "flipped bits",
+    "spread leaders",
+    "orderly stops",
+    "changes of size",
+    files::INTERRUPTED,
+    schedules::REFUSALS,
+    "owed messages",
+    "owed wills",
+    "wills owed to transient sessions",
+    "repeated deliveries",
+    "retained copies",
+    "messages owed to shares",
+    "repeated deliveries of shares",
+];
 
 /// How often each thing occurred.
 type Counts = BTreeMap<String, u64>;
@@ -97,6 +122,7 @@ fn simulate(seed: u64) {
     let history = history::take();
     let report = covey_checker::check(&history.events, Fence::default().lease);
     assert!(report.violations.is_empty(), "{}", report.violations.join("\n"));
+    println!("count {} simulated seconds", scheduler::now().as_secs());
     println!("digest {:08x}", history.digest);
     let judged = report.judged.into_iter().map(|(name, count)| (name.to_owned(), count));
     for (name, count) in history.counts.into_iter().chain(judged) {
@@ -126,51 +152,33 @@ fn new_seeds_pass() {
 
 /// Runs each seed in a process of its own, and fails if one does.
 fn run_seeds(seeds: Range<u64>) {
-    let (runner, mut total, mut failed) = (Runner::new(), Counts::new(), Vec::new());
-    for seed in seeds.clone() {
-        let Some((digest, counts)) = runner.run(seed) else {
+    let (runner, mut failed) = (Runner::new(), Vec::new());
+    let (mut total, mut hundred) = (Counts::new(), Counts::new());
+    for (seed, number) in seeds.clone().zip(1_u64..) {
+        if let Some((digest, counts)) = runner.run(seed) {
+            println!("seed {seed}: trace {digest}, {} client operations", counts[client::OPERATIONS]);
+            for (name, count) in counts {
+                *total.entry(name.clone()).or_default() += count;
+                *hundred.entry(name).or_default() += count;
+            }
+        } else {
             failed.push(seed);
-            continue;
-        };
-        println!("seed {seed}: trace {digest}, {} client operations", counts[client::OPERATIONS]);
-        for (name, count) in counts {
-            *total.entry(name).or_default() += count;
+        }
+        // Fewer seeds may lack a rare fault.
+        if number.is_multiple_of(100) || (seeds == SEEDS && seed + 1 == SEEDS.end) {
+            for name in EXPECTED {
+                assert!(hundred.contains_key(name) || !failed.is_empty(), "the seeds up to {seed} had no {name}");
+            }
+            hundred.clear();
         }
     }
     println!("{total:#?}");
     assert!(failed.is_empty(), "seeds {failed:?} failed; COVEY_SEEDS={} replays the first", failed[0]);
-    // A few other seeds may lack a rare fault.
-    if seeds == SEEDS || seeds.count() >= 100 {
-        let faults = [
-            "elections",
-            "takeovers",
-            "snapshots received",
-            "lost disks",
-            "disks rolled back",
-            "flipped bits",
-            "spread leaders",
-            "orderly stops",
-            "changes of size",
-            files::INTERRUPTED,
-            schedules::REFUSALS,
-        ];
-        let checks = [
-            "owed messages",
-            "owed wills",
-            "wills owed to transient sessions",
-            "repeated deliveries",
-            "retained copies",
-            "messages owed to shares",
-            "repeated deliveries of shares",
-        ];
-        for name in faults.into_iter().chain(checks) {
-            assert!(total.contains_key(name), "the seeds had no {name}");
-        }
-    }
 }
 
 #[test]
 fn a_seed_replays_to_the_same_trace() {
     let runner = Runner::new();
-    assert_eq!(runner.run(SEEDS.start).unwrap(), runner.run(SEEDS.start).unwrap());
+    // A short seed that loses a disk.
+    assert_eq!(runner.run(4).unwrap(), runner.run(4).unwrap());
 }

@@ -21,11 +21,13 @@ use crate::scheduler::{TICK, now};
 pub(crate) type Link = (usize, usize);
 
 /// The network; cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Network(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
+    /// Longest time that a write takes on a link that is not slow.
+    delay: Duration,
     listeners: BTreeMap<usize, mpsc::Sender<(Socket, SocketAddr)>>,
     /// Open pipes by number. Those of one connection differ in the lowest bit.
     pipes: BTreeMap<u64, Pipe>,
@@ -49,6 +51,10 @@ struct Pipe {
 }
 
 impl Network {
+    pub(crate) fn new(delay: Duration) -> Self {
+        Self(Arc::new(Mutex::new(State { delay, ..State::default() })))
+    }
+
     pub(crate) fn listen(&self, ordinal: usize) -> mpsc::Receiver<(Socket, SocketAddr)> {
         let (listener, incoming) = mpsc::channel(128);
         let former = self.0.lock().listeners.insert(ordinal, listener);
@@ -138,8 +144,8 @@ impl State {
     /// Returns `false` if the stream has ended.
     fn send(&mut self, number: u64, write: Option<Bytes>) -> bool {
         let Some(pipe) = self.pipes.get_mut(&number) else { return false };
-        let longest = if self.slow.get(&pipe.link) > Some(&now()) { 300 } else { 5 };
-        let arrival = now().max(pipe.stalled_until) + Duration::from_millis(rand::random_range(0..longest));
+        let longest = if self.slow.get(&pipe.link) > Some(&now()) { Duration::from_millis(300) } else { self.delay };
+        let arrival = now().max(pipe.stalled_until) + rand::random_range(Duration::ZERO..longest);
         pipe.writes.push_back((arrival, write));
         self.due.entry(arrival).or_default().push(number);
         true

@@ -1,4 +1,4 @@
-//! Schedules that random faults hardly ever produce. Each begins in a cluster at rest, before the random faults.
+//! Schedules that random faults hardly ever produce. A seed runs at most one, before its random faults.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use covey_codec::QoS;
 use covey_node::Node;
 use covey_types::GroupId;
 
-use crate::client::{Client, Pace, Role};
+use crate::client::{Client, Role};
 use crate::history::count;
 use crate::scheduler::now;
 use crate::world::World;
@@ -55,7 +55,6 @@ pub(crate) fn refuse_an_entry(world: &mut World) {
     }
     // The messages are owed only if they are acknowledged before an UNSUBSCRIBE.
     world.calm_down();
-    world.pace = Pace::Calm;
 }
 
 /// Ends the epoch of a shard's leader while other nodes have not confirmed a will that it has sent them.
@@ -87,7 +86,6 @@ pub(crate) fn end_an_epoch_during_a_will(world: &mut World) {
     }
     world.run_for(until.saturating_sub(now()));
     world.settle();
-    world.pace = Pace::Calm;
 }
 
 /// Lets a shard's leader give up on an entry and begin again in the same Raft term, and demands that the shard's clock keeps up.
@@ -100,6 +98,8 @@ pub(crate) fn outwait_an_entry(world: &mut World) {
     let group = GroupId::shard(late.shard());
     world.clients.push(late);
     world.calm_down();
+    // A handover would end the idle time.
+    await_spread_leaders(world);
     world.run_for(Duration::from_secs(20));
     let follower = world.nodes().position(|node| !node.leads(group)).unwrap();
     let stall = Duration::from_secs(12);
@@ -110,5 +110,45 @@ pub(crate) fn outwait_an_entry(world: &mut World) {
     // The 4 s suffice for an election and the delay, but not for the idle time. Then `transient_wills` demands the will.
     world.run_for(stall + Duration::from_secs(4));
     world.settle();
-    world.pace = Pace::Calm;
+}
+
+/// Puts an older copy of a disk back. No other fault comes in between, since only a node that has heard of the newer disk
+/// refuses the copy (docs/adr/0015-outdated-disks.md).
+pub(crate) fn roll_a_disk_back(world: &mut World) {
+    world.run_for(Duration::from_secs(1));
+    let node = rand::random_range(0..world.machines.len());
+    let copy = world.machines[node].copy_disk();
+    world.run_for(Duration::from_secs(4));
+    world.machines[node].roll_back(copy);
+    world.run_until("the older disk is refused", |world| !world.machines[node].is_rolled_back);
+}
+
+/// Gives one node all three shards, as a rollout can, and waits until the others have got their shares.
+pub(crate) fn unbalance_the_leaders(world: &mut World) {
+    let first = |world: &World| shards_led(world.machines[0].node().unwrap());
+    world.calm_down();
+    world.run_until("one node leads all shards", |world| {
+        for machine in &world.machines[1..] {
+            machine.spawn(|(node, _)| async move {
+                let (first, group) = (node.members_by_ordinal().into_values().next(), node.groups_led().last());
+                if let (Some(first), Some(group)) = (first, group) {
+                    drop(node.transfer_leader(group, first).await);
+                }
+            });
+        }
+        first(world) == 3
+    });
+    world.run_for(Duration::from_secs(9));
+    assert_eq!(first(world), 3, "a shard has moved early");
+    await_spread_leaders(world);
+    count("spread leaders");
+}
+
+fn shards_led(node: &Node) -> usize {
+    node.groups_led().filter_map(GroupId::as_shard).count()
+}
+
+/// Runs until each of three nodes leads one shard.
+fn await_spread_leaders(world: &mut World) {
+    world.run_until("the leaders are spread", |world| world.nodes().all(|node| shards_led(node) == 1));
 }

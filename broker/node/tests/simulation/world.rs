@@ -15,6 +15,7 @@ use crate::client::{Client, PUBLISHERS, Pace, Role};
 use crate::history::{Event, count, record};
 use crate::machine::Machine;
 use crate::network::Network;
+use crate::plan::Plan;
 use crate::scheduler::{now, tick};
 
 /// Number of shards.
@@ -38,11 +39,14 @@ pub(crate) struct World {
 
 impl World {
     /// Returns a formed cluster with the default timing, whose clients are at work.
-    pub(crate) fn new(nodes: usize, root: &Path) -> Self {
+    pub(crate) fn new(plan: &Plan, root: &Path) -> Self {
+        let nodes = plan.nodes;
         let yaml = format!("cluster: {{name: simulation, uid: simulation, replicas: {nodes}, shards: {SHARDS}}}");
-        let (config, network) = (Arc::new(Config::parse(&yaml).unwrap()), Network::default());
-        let machines = (0..nodes).map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), root)).collect();
-        let mut world = Self { machines, network, clients: Vec::new(), pace: Pace::Finish, terms: BTreeMap::new() };
+        let (config, network) = (Arc::new(Config::parse(&yaml).unwrap()), Network::new(plan.link_delay));
+        let machines = (0..nodes)
+            .map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), plan.write_time, root))
+            .collect();
+        let mut world = Self { machines, network, clients: Vec::new(), pace: Pace::FINISH, terms: BTreeMap::new() };
         world.form();
         let roles = [[Role::Publisher; PUBLISHERS].as_slice(), &[Role::Subscriber; 4], &[Role::Visitor; 2]].concat();
         world.clients.push(Client::new(roles.len(), Role::Watcher, QoS::ExactlyOnce));
@@ -59,7 +63,8 @@ impl World {
         for _ in 0..nodes {
             world.clients.push(Client::new(world.clients.len(), Role::Loner, QoS::AtLeastOnce));
         }
-        world.pace = Pace::Calm;
+        world.clients.iter_mut().for_each(|client| client.burst = plan.burst);
+        world.pace = Pace::CALM;
         world
     }
 
@@ -78,7 +83,7 @@ impl World {
 
     /// Runs until the cluster is whole and the clients have completed their operations. They begin no more.
     pub(crate) fn calm_down(&mut self) {
-        self.pace = Pace::Finish;
+        self.pace = Pace::FINISH;
         self.run_until("the cluster is whole again", Self::is_whole);
         self.run_until("the cluster is at rest", |world| world.is_whole() && world.clients.iter().all(Client::is_idle));
     }

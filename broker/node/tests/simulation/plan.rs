@@ -1,0 +1,110 @@
+//! The plan of a seed: size and speed of the cluster, load, schedule and faults.
+//!
+//! Most seeds are short and have a few kinds of faults, which then meet each other often (Groce et al., "Swarm Testing", ISSTA 2012).
+//! Rare events depend on the remainders of the seed, so that any hundred consecutive seeds have all of them.
+
+use std::time::Duration;
+
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+
+use crate::client::Pace;
+use crate::faults::Fault;
+use crate::schedules;
+use crate::world::World;
+
+/// Faults that can come any number of times, in a cluster of any size.
+const KINDS: [Fault; 16] = [
+    Fault::Isolation,
+    Fault::CutInbound,
+    Fault::CutOutbound,
+    Fault::CutPair,
+    Fault::CutOneWay,
+    Fault::SlowLinks,
+    Fault::BrokenConnections,
+    Fault::StalledConnections,
+    Fault::Pause,
+    Fault::OrderlyStop,
+    Fault::Kill,
+    Fault::PowerCut,
+    Fault::Blackout,
+    Fault::InterruptedWrite,
+    Fault::SlowDisk,
+    Fault::FailingDisk,
+];
+
+/// Each seed that is a multiple of this is long: it has each kind of fault twice, under a light load.
+const LONG_EVERY: u64 = 49;
+/// Number of faults that a short seed has at least.
+const MIN_FAULTS: usize = 4;
+
+pub(crate) struct Plan {
+    pub(crate) nodes: usize,
+    /// Mean time of a write of the log.
+    pub(crate) write_time: Duration,
+    /// Longest time that bytes take from one node to another.
+    pub(crate) link_delay: Duration,
+    /// Pace of the clients between faults.
+    pub(crate) pace: Pace,
+    /// Most messages that a publisher sends at once.
+    pub(crate) burst: usize,
+    /// Runs before the faults.
+    pub(crate) schedule: Option<fn(&mut World)>,
+    /// The first faults, in order.
+    pub(crate) faults: Vec<Fault>,
+    /// Further faults are drawn from these until the clients have completed enough operations.
+    pub(crate) kinds: Vec<Fault>,
+}
+
+impl Plan {
+    pub(crate) fn of(seed: u64, rng: &mut StdRng) -> Self {
+        let is_long = seed.is_multiple_of(LONG_EVERY);
+        let kinds = if is_long { KINDS.len() } else { rng.random_range(2..=5) };
+        let mut kinds: Vec<Fault> = KINDS.sample(rng, kinds).copied().collect();
+        let mut faults = if is_long { kinds.repeat(2) } else { (0..MIN_FAULTS).map(|_| pick(&kinds, rng)).collect() };
+        if seed % 20 == 13 {
+            kinds.push(Fault::Resize);
+            faults.extend(vec![Fault::Resize; if is_long { 6 } else { 2 }]);
+        }
+        // A seed loses at most one disk, so that a majority is always left.
+        if seed % 3 == 1 && !rolls_a_disk_back(seed) {
+            faults.push(if seed % 4 == 2 { Fault::FlippedBit } else { Fault::LostDisk });
+        }
+        faults.shuffle(rng);
+        let schedule = schedule_of(seed);
+        // The times in the schedules assume fast disks and links.
+        let mut time =
+            |millis: [u64; 3]| Duration::from_millis(if schedule.is_some() { millis[0] } else { pick(&millis, rng) });
+        Self {
+            nodes: if seed % 10 == 3 { 5 } else { 3 },
+            write_time: time([4, 10, 25]),
+            link_delay: time([5, 5, 20]),
+            pace: if is_long { Pace::CALM } else { Pace(rng.random_range(2..=6)) },
+            burst: if is_long { 3 } else { pick(&[6, 16, 16], rng) },
+            schedule,
+            faults,
+            kinds,
+        }
+    }
+}
+
+fn pick<T: Copy>(items: &[T], rng: &mut StdRng) -> T {
+    *items.choose(rng).unwrap()
+}
+
+fn rolls_a_disk_back(seed: u64) -> bool {
+    seed % 16 == 1
+}
+
+fn schedule_of(seed: u64) -> Option<fn(&mut World)> {
+    Some(match seed % 40 {
+        _ if rolls_a_disk_back(seed) => schedules::roll_a_disk_back,
+        0 | 8 => schedules::refuse_an_entry,
+        2 => schedules::outwait_an_entry,
+        // These seeds have five nodes.
+        3 => schedules::end_an_epoch_during_a_will,
+        6 => schedules::unbalance_the_leaders,
+        _ => return None,
+    })
+}
