@@ -56,6 +56,10 @@ fn read(list: Option<&Value>, username: &str, client_id: &str) -> Result<Vec<uno
 
 fn rule(number: usize, value: &Value, username: &str, client_id: &str) -> Result<unordered::Rule, &'static str> {
     let fields = value.as_object().ok_or("is no object")?;
+    // EMQX also reads a list in `topics`. Such a rule would match nothing here, so its deny would not hold.
+    if !fields.get("topic").is_some_and(Value::is_string) {
+        return Err("has no string in the field topic");
+    }
     let fields: BTreeMap<&str, String> = fields.iter().map(|(name, value)| (name.as_str(), text(value))).collect();
     let column = |name: &str| match name {
         "username" => Some(username),
@@ -118,6 +122,17 @@ mod tests {
         let many = vec![json!({"permission": "allow", "action": "publish", "topic": "a"}); MOST + 1];
         for bad in [json!({"pub": ["a"]}), json!(["a"]), json!([{"topic": "a"}]), Value::Array(many)] {
             assert!(rules(Some(&bad), "ann", "c1").is_err());
+        }
+    }
+
+    #[test]
+    fn a_deny_whose_topic_cannot_be_read_refuses_the_list() {
+        for field in ["topics", "topic"] {
+            let acl = json!([
+                {"permission": "deny", "action": "all", field: ["a/#", "b/#"]},
+                {"permission": "allow", "action": "all", "topic": "#"},
+            ]);
+            assert!(rules(Some(&acl), "ann", "c1").is_err(), "{field}");
         }
     }
 }
