@@ -122,6 +122,10 @@ impl Http {
         let peerhost = client.peer.to_canonical().to_string();
         let login = Login { username: client.username, password, clientid: client.client_id, peerhost: &peerhost };
         let _turn = self.remote.turn().await?;
+        // Guesses that came at once have all passed the limit before the first of them failed.
+        if self.context.passwords.is_limited(client.peer) {
+            return Err(Refused::Limited);
+        }
         let answer = self.post(&login).await;
         self.remote.count(SourceResult::of(&answer));
         let error = match answer {
@@ -134,6 +138,10 @@ impl Http {
         }
         // The service may fail for this client only.
         log_refusal!(client.username, error = error, "failed to look up a user at the HTTP service");
+        // A service may refuse a wrong password in this way, such as with status 401. The caller counts only clear refusals.
+        if !error.is_outage() && !error.is_failure() && !client.username.is_empty() {
+            self.context.passwords.note_failure(client.peer);
+        }
         // It may also close the connection for one request only, such as a large one. The request of the probe decides.
         if error.is_outage()
             && let Some(error) = self.post(&Login::default()).await.err().filter(Error::is_outage)

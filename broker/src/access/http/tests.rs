@@ -11,7 +11,8 @@ use axum::response::{IntoResponse as _, Response};
 use covey_contract::access::{User, entry_of_group};
 use covey_contract::config::Authentication;
 use covey_contract::names::HTTP_HEADERS;
-use futures::stream;
+use futures::future::join_all;
+use futures::{FutureExt as _, stream};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -144,6 +145,42 @@ async fn a_connection_that_is_closed_for_one_client_is_no_outage_but_a_closed_po
     service.await.unwrap();
     assert_eq!(http.login(client).await.err(), Some(Refused::Unavailable));
     assert!(http.remote.is_down());
+}
+
+/// Opens a source whose service answers each request with status 401.
+async fn refusing(disk: &Disk) -> Http {
+    let settings = serve(disk, Router::new().fallback(answer), "").await;
+    Http::open(&settings, SourceContext::new(Arc::new(Counts::default())))
+}
+
+const GUESS: Client<'static> =
+    Client { username: "ann", password: b"x", client_id: "c1", peer: PEER, certificate: &[] };
+
+#[tokio::test]
+async fn guesses_that_the_service_refuses_by_a_status_slow_their_address_down() {
+    let disk = Disk::new();
+    let http = refusing(&disk).await;
+    for _ in 0..200 {
+        // A stall of the machine can cause a timeout, which is an outage.
+        if http.login(GUESS).await.err() == Some(Refused::Limited) || http.remote.is_down() {
+            return;
+        }
+    }
+    panic!("the service was asked about each guess");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guess_that_has_waited_is_not_sent_if_its_address_has_failed_too_often_meanwhile() {
+    let disk = Disk::new();
+    let http = refusing(&disk).await;
+    let turns = join_all((0..AT_A_TIME).map(|_| http.remote.turn())).await;
+    let mut guess = Box::pin(http.login(GUESS));
+    assert!(guess.as_mut().now_or_never().is_none());
+    for _ in 0..30 {
+        http.context.passwords.note_failure(PEER);
+    }
+    drop(turns);
+    assert_eq!(guess.await.err(), Some(Refused::Limited));
 }
 
 #[tokio::test]
