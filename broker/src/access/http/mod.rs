@@ -132,21 +132,18 @@ impl Http {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        if error.is_outage() && !matches!(error, Error::Connection(_)) {
-            self.set_down(Some(&error));
-            return Err(Refused::Unavailable);
-        }
-        // The service may fail for this client only.
-        log_refusal!(client.username, error = error, "failed to look up a user at the HTTP service");
-        // A service may refuse a wrong password in this way, such as with status 401. The caller counts only clear refusals.
-        if !error.is_outage() && !error.is_failure() && !client.username.is_empty() {
-            self.context.passwords.note_failure(client.peer);
-        }
-        // It may also close the connection for one request only, such as a large one. The request of the probe decides.
+        // The service may fail for this client only: it may delay a wrong password, or close the connection for a large request.
+        // So the request of the probe decides.
         if error.is_outage()
             && let Some(error) = self.post(&Login::default()).await.err().filter(Error::is_outage)
         {
             self.set_down(Some(&error));
+            return Err(Refused::Unavailable);
+        }
+        log_refusal!(client.username, error = error, "failed to look up a user at the HTTP service");
+        // A service may refuse a wrong password in this way, such as with status 401. The caller counts only clear refusals.
+        if !error.is_failure() && !client.username.is_empty() {
+            self.context.passwords.note_failure(client.peer);
         }
         Err(Refused::Unavailable)
     }

@@ -107,13 +107,19 @@ async fn without_a_clear_answer_nobody_enters() {
         ("unclear", Failure::Unavailable),
         ("failing", Failure::Unavailable),
         ("endless", Failure::Unavailable),
+        ("slow", Failure::Unavailable),
     ] {
         assert_eq!(login(&access, username, "guess").await.unwrap_err(), failure, "{username:?}");
     }
     assert!(login(&access, "ann", "secret").await.is_ok(), "these answers are no outage");
-    let begin = Instant::now();
-    assert_eq!(login(&access, "slow", "x").await.unwrap_err(), Failure::Unavailable);
-    assert!(begin.elapsed() < Duration::from_secs(10));
+}
+
+#[tokio::test]
+async fn clients_do_not_wait_for_a_service_that_answers_no_request() {
+    let disk = Disk::new();
+    let settings = serve(&disk, Router::new().fallback(pending::<()>), "").await;
+    let access = disk.open_sources(Authentication { http: Some(settings), ..Authentication::default() }).await;
+    assert_eq!(login(&access, "ann", "secret").await.unwrap_err(), Failure::Unavailable);
     let begin = Instant::now();
     assert_eq!(login(&access, "ann", "secret").await.unwrap_err(), Failure::Unavailable);
     assert!(begin.elapsed() < Duration::from_secs(1), "nobody waits for a service that does not answer");
