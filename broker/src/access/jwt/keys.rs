@@ -14,6 +14,8 @@ use zeroize::Zeroizing;
 
 /// Most keys. A token without the id of its key is tried with each.
 pub(super) const MOST: usize = 16;
+/// Most bytes of the encoded header of a token, which is parsed again for each key. A chain of certificates fits.
+const MAX_HEADER_BYTES: usize = 8 << 10;
 /// Algorithms with a shared secret, and the bytes that it must have (RFC 7518, 3.2).
 const HMAC: [(Algorithm, usize); 3] = [(Algorithm::HS256, 32), (Algorithm::HS384, 48), (Algorithm::HS512, 64)];
 
@@ -122,6 +124,9 @@ pub(super) fn verify(
     header: &Header,
     validation: &Validation,
 ) -> Result<Map<String, Value>, String> {
+    if !token.iter().take(MAX_HEADER_BYTES + 1).any(|byte| *byte == b'.') {
+        return Err(format!("its header has more than {MAX_HEADER_BYTES} bytes"));
+    }
     if header.crit.is_some() {
         return Err("it has a critical header, which brokers do not know (RFC 7515, 4.1.11)".to_owned());
     }
@@ -160,6 +165,14 @@ mod tests {
         let token = encode(header, &json!({"exp": 4_000_000_000_u64}), key).unwrap();
         let header = decode_header(&token).unwrap();
         verify(keys, token.as_bytes(), &header, &Validation::default()).is_ok()
+    }
+
+    #[test]
+    fn a_token_with_a_large_header_is_refused() {
+        let (keys, key) = ([of_secret(SECRET).unwrap()], EncodingKey::from_secret(SECRET));
+        let header = |bytes| Header { cty: Some("x".repeat(bytes)), ..Header::default() };
+        assert!(is_right(&keys, &header(5000), &key));
+        assert!(!is_right(&keys, &header(7000), &key));
     }
 
     /// Returns a new key that signs with this algorithm, and each way to mount what verifies it.
