@@ -16,7 +16,7 @@ pub type MessageId = u64;
 /// Number of a connection, and of its will as a message.
 pub type ConnectionId = u64;
 
-/// A session: a durable one lasts for the whole history, a transient one for a connection.
+/// A session: a durable one lasts until its client has [restarted](Event::Restarted), a transient one for a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SessionId {
     Durable(usize),
@@ -50,6 +50,18 @@ pub enum Event {
     Abandoned { connection: ConnectionId },
     /// One of the two sides has closed a connection.
     Closed { connection: ConnectionId },
+    /// DISCONNECT. It may be lost, so the will may be published or not. [`Event::Closed`] follows.
+    Disconnecting { connection: ConnectionId },
+    /// The node has committed that DISCONNECT under its lease, and no other claim of the client can have come first. `messages`
+    /// were sent before it and have no answer; a durable session subscribes to their topic for the whole history.
+    Disconnected { connection: ConnectionId, messages: Vec<MessageId> },
+    /// The node that has committed this DISCONNECT has lost its lease or its process since.
+    Lapsed { connection: ConnectionId },
+    /// A CONNECT with Clean Start for a durable session got no answer. Its claim may be applied at any later time.
+    CleanStartUnanswered { client: usize },
+    /// A client has a new durable session in place of its former one: it has asked for that, or it has found no subscription.
+    /// [`Event::Connected`] follows. The client never leaves the first filter of a session, and its filters have no wildcards.
+    Restarted { client: usize, session: SessionId, clean_start: bool },
     /// A connection got a subscription that it asked for after the CONNACK of its successor.
     GrantedToFormer { connection: ConnectionId },
     /// The first PUBLISH of a message.
@@ -66,6 +78,8 @@ pub enum Event {
     Confirmed { session: SessionId },
     /// A delivery. It is not new if the client awaits PUBREL for its packet id.
     Delivered { session: SessionId, received: Received, is_new: bool },
+    /// A delivery of a QoS 0 message. All messages of its topic come from one connection.
+    DeliveredAtQos0 { session: SessionId, message: MessageId, topic: String },
     /// A delivery of a shared subscription.
     SharedDelivered { message: MessageId, dup: bool },
     /// PUBACK of a member for such a delivery.

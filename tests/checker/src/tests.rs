@@ -175,3 +175,90 @@ fn a_will_is_published_if_and_only_if_its_connection_has_ended() {
     violates(&["wills"], &[&connack, &closed]);
     violates(&["wills"], &[&connack, &will]);
 }
+
+fn disconnected(messages: &[MessageId]) -> [Event; 3] {
+    [
+        Event::Disconnecting { connection: 9 },
+        Event::Closed { connection: 9 },
+        Event::Disconnected { connection: 9, messages: messages.to_vec() },
+    ]
+}
+
+#[test]
+fn only_a_committed_disconnect_is_sure_to_drop_the_will() {
+    let (connack, end, will) = (connected(true, false, None), disconnected(&[]), got(9, 1));
+    violates(&[], &[&connack, &end]);
+    violates(&[], &[&connack, &end[..2]]);
+    violates(&[], &[&connack, &end[..2], &will]);
+    violates(&["disconnect"], &[&connack, &end, &will]);
+    let (suback, connect) =
+        (subscribed(SessionId::Transient(8), TOPIC), [Event::WillLeft { connection: 9, filter: TOPIC.into() }]);
+    violates(&[], &[&suback, &connect, &connected(false, false, None), &end[..2], &[Event::Settled]]);
+}
+
+#[test]
+fn a_message_before_a_committed_disconnect_is_owed_while_the_node_keeps_its_lease() {
+    let (end, lapsed, settled) = (disconnected(&[1]), [Event::Lapsed { connection: 9 }], [Event::Settled]);
+    violates(&[], &[&end, &got(1, 1), &settled]);
+    violates(&[], &[&end, &lapsed, &settled]);
+    violates(&[], &[&end[..2], &lapsed, &end[2..], &settled]);
+    violates(&["disconnect"], &[&end, &settled, &lapsed]);
+}
+
+#[test]
+fn a_request_before_a_committed_disconnect_is_kept() {
+    let (first, suback, end) = (connected(false, false, None), subscribed(SESSION, TOPIC), disconnected(&[]));
+    let (subscribe, without) = (&suback[..1], connected(false, true, Some(&[])));
+    violates(&[], &[&first, subscribe, &end, &connected(false, true, Some(&[TOPIC]))]);
+    violates(&[], &[&first, subscribe, &end[..2], &without]);
+    violates(&["session_kept"], &[&first, subscribe, &end, &without]);
+    // The close says nothing about a request of the next connection.
+    let next = [Event::Connected { session: SESSION, connection: 10, has_will: false, present: true, filters: None }];
+    violates(&[], &[&first, &end[..2], &next, subscribe, &end[2..], &without]);
+}
+
+fn restarted(session: usize, clean_start: bool) -> [Event; 1] {
+    [Event::Restarted { client: 7, session: SessionId::Durable(session), clean_start }]
+}
+
+#[test]
+fn a_clean_start_leaves_nothing_of_the_former_session() {
+    let (clean, absent) = (restarted(0, true), connected(false, false, Some(&[])));
+    let (suback, puback) = (subscribed(SESSION, TOPIC), acknowledged(1, false));
+    violates(&[], &[&clean, &absent, &suback, &puback, &got(1, 1), &connected(false, true, Some(&[TOPIC]))]);
+    violates(&["clean_start"], &[&clean, &connected(false, true, Some(&[]))]);
+    violates(&["clean_start"], &[&clean, &absent, &connected(false, true, Some(&[TOPIC]))]);
+    violates(&["clean_start"], &[&clean, &absent, &puback, &got(1, 1)]);
+    violates(&["clean_start"], &[&puback, &clean, &absent, &suback, &got(1, 1)]);
+    let again = [Event::Repeated { message: 1, qos: QoS::AtLeastOnce }];
+    violates(&[], &[&puback[..1], &again, &puback[1..], &clean, &absent, &suback, &got(1, 1)]);
+    violates(&[], &[&puback, &clean, &absent, &suback, &delivered(Received { retain: true, ..received(1, 1) })]);
+}
+
+#[test]
+fn each_clean_start_ends_at_most_one_session() {
+    let unanswered = [Event::CleanStartUnanswered { client: 7 }];
+    let [first, second] = [0, 1].map(|number| {
+        [restarted(number, false).as_slice(), subscribed(SessionId::Durable(number), TOPIC).as_slice()].concat()
+    });
+    violates(&[], &[&first, &restarted(1, true)]);
+    violates(&[], &[&first[..2], &second]);
+    violates(&[], &[&unanswered, &first, &second]);
+    violates(&["clean_start"], &[&first, &second]);
+    violates(&["clean_start"], &[&first, &unanswered, &second, &restarted(2, false)]);
+}
+
+#[test]
+fn only_the_last_session_of_a_client_is_owed_its_queue() {
+    let (clean, suback, puback) = (restarted(0, true), subscribed(SESSION, TOPIC), acknowledged(1, false));
+    violates(&["delivered"], &[&clean, &suback, &puback]);
+    violates(&[], &[&clean, &suback, &puback, &restarted(1, true)]);
+}
+
+#[test]
+fn qos_0_arrives_at_most_once_and_in_order() {
+    let at = |message, topic: &str| [Event::DeliveredAtQos0 { session: SESSION, message, topic: topic.into() }];
+    violates(&[], &[&at(1, TOPIC), &at(3, TOPIC), &at(2, "other")]);
+    violates(&["at_most_once"], &[&at(1, TOPIC), &at(1, TOPIC)]);
+    violates(&["at_most_once"], &[&at(2, TOPIC), &at(1, TOPIC)]);
+}

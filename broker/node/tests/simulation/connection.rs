@@ -1,5 +1,8 @@
 //! A client's connection: a task in the node's process that stands in for `covey-mqtt` and calls the `Sessions` trait.
 
+use std::iter;
+use std::time::Duration;
+
 use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use covey_mqtt::session::{
     self, Close, ConnectRequest, Connected, Ended, Message, Published, Session, Sessions, Subscription,
@@ -9,15 +12,21 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::task::coop::unconstrained;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::history::{ConnectionId, Event, Received, count, record};
 use crate::machine::Machine;
-use crate::scheduler::now;
+use crate::scheduler::{TICK, now};
+
+/// Interval at which the lease is read after a [`FromNode::Goodbye`]. An epoch ends only after seconds without a lease.
+const LEASE_LOOK: Duration = Duration::from_millis(500);
 
 /// A packet of a client.
 #[derive(Debug)]
 pub(crate) enum ToNode {
+    /// The packet id is 0 at QoS 0.
     Publish(u16, Box<Message>),
     Pubrel(u16),
     Subscribe(String, QoS),
@@ -25,6 +34,8 @@ pub(crate) enum ToNode {
     Pubrec(u16),
     /// PUBACK or PUBCOMP.
     Done(u16),
+    /// With reason 0x00. No packet follows it.
+    Disconnect,
 }
 
 /// A packet of a node.
@@ -34,6 +45,8 @@ pub(crate) enum FromNode {
         present: bool,
         filters: Vec<String>,
     },
+    /// CONNACK with an error, before any claim.
+    Unavailable,
     /// PUBACK or PUBREC.
     Taken(u16),
     Pubcomp(u16),
@@ -43,12 +56,18 @@ pub(crate) enum FromNode {
     Refused,
     Publish(Received),
     Pubrel(u16),
+    /// The close after DISCONNECT, if the node has held its lease until the end of the connection was complete.
+    Goodbye,
 }
 
 /// The client's end. Dropping it closes the connection without DISCONNECT.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) id: ConnectionId,
+    /// Ordinal of its machine.
+    pub(crate) node: usize,
+    /// `false` if it is certain that the node sends no claim for it.
+    pub(crate) may_claim: bool,
     to: UnboundedSender<ToNode>,
     pub(crate) from: UnboundedReceiver<FromNode>,
 }
@@ -57,10 +76,14 @@ impl Connection {
     pub(crate) fn open(id: ConnectionId, machines: &[Machine], node: usize, request: ConnectRequest) -> Self {
         tracing::debug!(connection = id, node, client = %request.client_id, "connecting");
         let ((to, packets), (out, from)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        if let Some(draining) = machines[node].listener() {
-            machines[node].spawn(|started| serve(started.0.sessions(), node, request, packets, out, draining));
+        let listener = machines[node].listener();
+        let may_claim = listener.is_some() && machines[node].node().is_some();
+        if let Some(draining) = listener {
+            // Without a budget it reads a DISCONNECT before the task of the client's next connection runs.
+            machines[node]
+                .spawn(|started| unconstrained(serve(started.0.sessions(), id, node, request, packets, out, draining)));
         }
-        Self { id, to, from }
+        Self { id, node, may_claim, to, from }
     }
 
     pub(crate) fn send(&self, packet: ToNode) {
@@ -74,12 +97,17 @@ type Answers = FuturesOrdered<BoxFuture<'static, FromNode>>;
 
 async fn serve(
     sessions: NodeSessions,
+    id: ConnectionId,
     node: usize,
     request: ConnectRequest,
     mut packets: UnboundedReceiver<ToNode>,
     out: UnboundedSender<FromNode>,
     draining: CancellationToken,
 ) {
+    if !sessions.is_serving() {
+        drop(out.send(FromNode::Unavailable));
+        return;
+    }
     let Ok(Connected { session_present, filters, session, mut events, .. }) = sessions.connect(request).await else {
         return;
     };
@@ -92,7 +120,8 @@ async fn serve(
     };
     answer(FromNode::Connack { present: session_present, filters: filters.iter().map(ToString::to_string).collect() });
     let (mut publishes, mut others) = (Answers::new(), Answers::new());
-    loop {
+    let mut drop_will = false;
+    while !drop_will {
         tokio::select! {
             // Deliveries first: an answer then shows that the client has what the node had for it before the request.
             biased;
@@ -103,14 +132,53 @@ async fn serve(
             () = draining.cancelled() => break,
             Some(packet) = publishes.next() => answer(packet),
             Some(packet) = others.next() => answer(packet),
-            packet = packets.recv() => match packet {
-                Some(packet @ ToNode::Publish(..)) => publishes.extend(handle(&session, packet)),
-                Some(packet) => others.extend(handle(&session, packet)),
-                None => break,
-            },
+            packet = packets.recv() => {
+                let Some(first) = packet else { break };
+                // A broker handles the packets of one read together, so it never polls the answers to those before a DISCONNECT.
+                for packet in iter::once(first).chain(iter::from_fn(|| packets.try_recv().ok())) {
+                    drop_will = matches!(packet, ToNode::Disconnect);
+                    let answers = if matches!(packet, ToNode::Publish(..)) { &mut publishes } else { &mut others };
+                    answers.extend(handle(&session, packet));
+                }
+            }
         }
     }
-    session.end(Ended { drop_will: false, expiry: None });
+    let ended = session.end(Ended { drop_will, expiry: None });
+    // As in a broker, these are gone before the wait for the end.
+    drop((session, events, publishes, others));
+    if let Some(ended) = ended.filter(|_| drop_will) {
+        say_goodbye(&sessions, id, ended, &out).await;
+    }
+}
+
+/// Records [`Event::Lapsed`] when it is dropped, which a crash does too.
+struct Lapse(ConnectionId);
+
+impl Drop for Lapse {
+    fn drop(&mut self) {
+        record(Event::Lapsed { connection: self.0 });
+    }
+}
+
+/// Waits for the end of a connection after its DISCONNECT, and then for as long as the node has its lease.
+///
+/// `ended` also resolves if the epoch ends, or if publishes are dropped for want of a lease. A lease at each tick excludes both.
+async fn say_goodbye(
+    sessions: &NodeSessions,
+    id: ConnectionId,
+    mut ended: BoxFuture<'static, ()>,
+    out: &UnboundedSender<FromNode>,
+) {
+    while sessions.is_serving() && timeout(TICK / 2, &mut ended).await.is_err() {}
+    if !sessions.is_serving() {
+        return;
+    }
+    drop(out.send(FromNode::Goodbye));
+    // The last publishes are routed but may not be committed. The node repeats them only within this epoch.
+    let _lapse = Lapse(id);
+    while sessions.is_serving() {
+        sleep(LEASE_LOOK).await;
+    }
 }
 
 /// Returns `None` if the event ends the connection.
@@ -119,7 +187,7 @@ fn packet_of(event: session::Event) -> Option<FromNode> {
         session::Event::Deliver(delivery) => Some(FromNode::Publish(Received {
             message: str::from_utf8(&delivery.message.payload).unwrap().parse().unwrap(),
             topic: delivery.message.topic.to_string(),
-            packet: delivery.packet_id.unwrap().get(),
+            packet: delivery.packet_id.map_or(0, PacketId::get),
             qos: delivery.message.qos,
             dup: delivery.dup,
             retain: delivery.message.retain,
@@ -141,6 +209,10 @@ fn packet_of(event: session::Event) -> Option<FromNode> {
 fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, FromNode>> {
     let id = |packet| PacketId::new(packet).unwrap();
     Some(match packet {
+        ToNode::Publish(0, message) => {
+            drop(session.publish(*message, None));
+            return None;
+        }
         ToNode::Publish(packet, message) => {
             let id = (message.qos == QoS::ExactlyOnce).then(|| id(packet));
             let taken = move |outcome| {
@@ -168,6 +240,7 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
             session.acknowledge(id(packet));
             return None;
         }
+        ToNode::Disconnect => return None,
     })
 }
 

@@ -42,7 +42,7 @@ const SEEDS: Range<u64> = 0..16;
 const TIME_LIMIT: &str = "10m";
 
 /// Faults that must occur, and cases that the checker must judge, in [`SEEDS`] and in each hundred of a longer range.
-const EXPECTED: [&str; 20] = [
+const EXPECTED: [&str; 25] = [
     "elections",
     "crashes",
     faults::PARTITIONS,
@@ -63,6 +63,11 @@ const EXPECTED: [&str; 20] = [
     "retained copies",
     "messages owed to shares",
     "repeated deliveries of shares",
+    "committed DISCONNECTs",
+    "requests before DISCONNECT",
+    "messages before DISCONNECT",
+    "clean starts",
+    "deliveries at QoS 0",
 ];
 
 /// How often each thing occurred.

@@ -63,6 +63,7 @@ impl World {
         for _ in 0..nodes {
             world.clients.push(Client::new(world.clients.len(), Role::Loner, QoS::AtLeastOnce));
         }
+        world.clients.push(Client::new(world.clients.len(), Role::Restarter, QoS::ExactlyOnce));
         world.clients.iter_mut().for_each(|client| client.burst = plan.burst);
         world.pace = Pace::CALM;
         world

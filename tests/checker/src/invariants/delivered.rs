@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Counts, Verdict, count, taken};
+use super::{Counts, Verdict, clean_start, count, taken};
 use crate::{Event, MessageId, SessionId};
 
 /// Messages that sessions have to get.
@@ -64,7 +64,9 @@ fn last_answered(events: &[Event]) -> BTreeMap<SessionId, usize> {
 
 pub(super) fn check(events: &[Event], owed: &Owed, judged: &mut Counts) -> Verdict {
     let got: Owed = taken(events).map(|(session, received)| (session, received.message)).collect();
-    for &(session, message) in owed {
+    // Their queues are gone with them.
+    let replaced = clean_start::replaced(events);
+    for &(session, message) in owed.iter().filter(|(session, _)| !replaced.contains(session)) {
         count(judged, "owed messages");
         if !got.contains(&(session, message)) {
             return Err(format!("{session:?} never got message {message}"));

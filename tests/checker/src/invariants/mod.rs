@@ -1,6 +1,9 @@
 //! One module for each promise, and [`check`], which runs them all.
 
+mod at_most_once;
+mod clean_start;
 mod delivered;
+mod disconnect;
 mod dup;
 mod never_twice;
 mod one_owner;
@@ -36,13 +39,16 @@ pub struct Report {
 pub fn check(events: &[Event], lease: Duration) -> Report {
     let (owed, mut judged) = (delivered::owed(events), Counts::new());
     let verdicts = [
+        ("at_most_once", at_most_once::check(events, &mut judged)),
+        ("clean_start", clean_start::check(events, &mut judged)),
         ("delivered", delivered::check(events, &owed, &mut judged)),
+        ("disconnect", disconnect::check(events, &mut judged)),
         ("dup", dup::check(events, &mut judged)),
         ("never_twice", never_twice::check(events)),
         ("one_owner", one_owner::check(events)),
         ("order", order::check(events, &owed)),
         ("retained", retained::check(events, &mut judged)),
-        ("session_kept", session_kept::check(events)),
+        ("session_kept", session_kept::check(events, &mut judged)),
         ("shared", shared::check(events, &mut judged)),
         ("silent", silent::check(events, lease)),
         ("transient_wills", transient_wills::check(events, &mut judged)),

@@ -30,6 +30,9 @@ pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
             Event::Connected { connection, .. } => {
                 accepted.insert(*connection);
             }
+            Event::Disconnecting { connection } => {
+                accepted.remove(connection);
+            }
             Event::Closed { connection } | Event::Abandoned { connection } => {
                 // Without a CONNACK the claim may never have been committed, or been withdrawn with its will.
                 ended.extend(accepted.take(connection));

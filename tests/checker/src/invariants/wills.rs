@@ -1,4 +1,5 @@
-//! The will of a connection is published if the connection has ended, and only then. No client sends DISCONNECT.
+//! The will of a connection is published if the connection has ended, and only then. Those that end with DISCONNECT are left to
+//! `disconnect`.
 
 use std::collections::BTreeSet;
 
@@ -7,13 +8,16 @@ use crate::Event;
 
 pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
     let published: BTreeSet<_> = taken(events).map(|(_, received)| received.message).collect();
-    let mut ended = BTreeSet::new();
+    let (mut ended, mut disconnecting) = (BTreeSet::new(), BTreeSet::new());
     for event in events.iter().rev() {
         match event {
             Event::Closed { connection } | Event::Abandoned { connection } => {
                 ended.insert(connection);
             }
-            Event::Connected { connection, has_will: true, .. } => {
+            Event::Disconnecting { connection } => {
+                disconnecting.insert(connection);
+            }
+            Event::Connected { connection, has_will: true, .. } if !disconnecting.contains(connection) => {
                 match (ended.contains(connection), published.contains(connection)) {
                     (true, true) => count(judged, "owed wills"),
                     (true, false) => return Err(format!("connection {connection} has ended without its will")),

@@ -1,16 +1,19 @@
 //! Clients that keep to MQTT: they repeat what has no answer, and move between nodes by chance or when they lose patience.
 
+mod ends;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use covey_checker::{EVERYTHING, FORMER_FILTER};
+use covey_codec::QoS;
 use covey_codec::packet::PublishProperties;
 use covey_codec::topic::split_shared;
-use covey_codec::{ProtocolVersion, QoS};
-use covey_mqtt::session::{ConnectRequest, Message};
+use covey_mqtt::session::Message;
 use covey_types::ShardId;
 use tokio::sync::mpsc::error::TryRecvError;
 
+use self::ends::Parting;
 use crate::connection::{Connection, FromNode, ToNode, text};
 use crate::history::{Event, MessageId, Received, SessionId, count, next_number, record};
 use crate::machine::Machine;
@@ -25,6 +28,12 @@ pub(crate) const PUBLISHERS: usize = 4;
 const PRESENCE: &str = "will/device";
 /// Filter of the wills of [`Role::Loner`]. They are not retained and match no durable session, so they wait for nodes only.
 const GONE: &str = "gone/+";
+/// Filter of the QoS 0 messages of [`Role::Loner`]. Each connection has its own topic, since no order holds between connections.
+const READINGS: &str = "readings/+";
+/// Topic to which the [`Role::Restarter`] publishes.
+const NOTES: &str = "notes";
+/// First filter of each session of the [`Role::Restarter`]. It stays, so a CONNACK without filters tells of a new session.
+const FIRST_FILTER: &str = "2/1";
 /// Shared subscriptions. [`Role::Worker`] stays in the first, so that it is owed all its messages; the second comes and goes.
 const SHARES: [&str; 2] = ["$share/workers/1/1", "$share/workers/0/2"];
 /// Topics of each publisher. The messages of the first are retained.
@@ -46,14 +55,17 @@ pub(crate) enum Role {
     Worker,
     /// The same with a transient session.
     TransientWorker,
-    /// Subscribes to the wills, which are retained, and replaces each one that it gets.
+    /// Subscribes to the wills, which are retained, and replaces each one that it gets. It also gets [`NOTES`] and [`READINGS`].
     Watcher,
-    /// Subscribes to [`GONE`] with a transient session on one node, and never leaves its connection.
+    /// Subscribes to [`GONE`] and [`READINGS`] with a transient session on one node, and never leaves its connection.
     TransientWatcher,
     /// Has a retained will, replaces it after each CONNACK, and then reads the topic. Each connection has a new session.
     Device,
     /// Stays with one node and publishes what matches nothing, so that only the lease holds its acknowledgements back.
+    /// It also publishes at QoS 0.
     Loner,
+    /// Publishes and subscribes with a durable session, and sometimes connects with Clean Start.
+    Restarter,
     /// Reads all retained messages at the end.
     Reader,
 }
@@ -99,6 +111,15 @@ pub(crate) struct Client {
     session: Option<SessionId>,
     /// Connections that it has left open.
     abandoned: Vec<Connection>,
+    /// Connection on which it has sent DISCONNECT, as long as no other claim can overtake the end of that connection.
+    parting: Option<Parting>,
+    /// Nodes from which a claim of this client may still reach the shard. It would take the session over
+    /// (docs/adr/0023-repeated-operations.md).
+    doubted: BTreeSet<usize>,
+    /// Clean Start of its last CONNECT.
+    clean_start: bool,
+    /// Last session of a [`Role::Restarter`].
+    kept: Option<SessionId>,
     /// Time of its next turn.
     wakes: Duration,
     /// Time at which it leaves the connection unless it gets an answer.
@@ -129,6 +150,10 @@ impl Client {
             connection: None,
             session: None,
             abandoned: Vec::new(),
+            parting: None,
+            doubted: BTreeSet::new(),
+            clean_start: false,
+            kept: None,
             wakes: now(),
             deadline: now(),
             heard: now(),
@@ -163,8 +188,12 @@ impl Client {
         }
         self.wakes = now() + Duration::from_millis(rand::random_range(0..SLEEP_MS));
         self.abandoned.retain_mut(is_open);
+        self.read_goodbye();
         if self.connection.is_none() {
-            return self.connect(machines);
+            if self.parting.is_none() || now() >= self.deadline {
+                self.connect(machines);
+            }
+            return;
         }
         if self.is_idle() {
             self.renew_patience();
@@ -172,7 +201,7 @@ impl Client {
         // Without faults it has no reason to leave, and a new connection would hide one that hangs.
         let is_impatient = pace != Pace::FINISH && now() > self.deadline;
         if self.role != Role::TransientWatcher && (is_impatient || pace.once_in(800)) {
-            return self.leave(rand::random());
+            return self.leave_by_chance();
         }
         while let Some(connection) = &mut self.connection {
             match connection.from.try_recv() {
@@ -201,6 +230,13 @@ impl Client {
         }
     }
 
+    /// Subscribes to the first of these filters that it lacks.
+    fn subscribe_next(&mut self, filters: &[&str]) {
+        if let Some(filter) = filters.iter().copied().find(|filter| !self.filters.contains(*filter)) {
+            self.toggle(filter.into());
+        }
+    }
+
     fn work(&mut self, pace: Pace) {
         if !self.jobs.is_empty() && rand::random_ratio(1, 8) {
             let job = self.jobs.swap_remove(rand::random_range(0..self.jobs.len()));
@@ -209,32 +245,35 @@ impl Client {
         }
         let may_request = self.request.is_none();
         match self.role {
-            Role::Publisher if pace.once_in(50) => {
-                let topic = rand::random_range(0..TOPICS);
-                for _ in 0..rand::random_range(1..=self.burst) {
-                    self.prompt(&format!("{}/{topic}", self.number));
-                }
-            }
-            Role::Subscriber | Role::Visitor if may_request && pace.once_in(60) => {
-                self.toggle(format!("{}/{}", rand::random_range(0..PUBLISHERS), rand::random_range(0..TOPICS)));
-            }
+            Role::Publisher if pace.once_in(50) => self.publish_burst(),
+            Role::Subscriber | Role::Visitor if may_request && pace.once_in(60) => self.toggle(any_topic()),
             Role::Worker if may_request && pace.once_in(200) => self.toggle(SHARES[1].into()),
             Role::Worker if may_request => self.subscribe(SHARES[0]),
             Role::TransientWorker if may_request && pace.once_in(100) => {
                 self.toggle(SHARES[rand::random_range(0..SHARES.len())].into());
             }
             Role::Device if self.is_idle() && self.filters.is_empty() => self.toggle(PRESENCE.into()),
-            Role::Device if self.is_idle() && pace.once_in(50) => self.leave(rand::random()),
+            Role::Device if self.is_idle() && pace.once_in(50) => self.leave_by_chance(),
             Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish("unheard".into(), false),
-            Role::Watcher if may_request => self.subscribe("will/+"),
-            Role::TransientWatcher if may_request => self.subscribe(GONE),
+            Role::Loner if pace.once_in(50) => self.publish_reading(),
+            Role::Restarter if may_request && self.filters.is_empty() => self.toggle(FIRST_FILTER.into()),
+            Role::Restarter if may_request && pace.once_in(100) => {
+                self.toggle(format!("3/{}", rand::random_range(0..TOPICS)));
+            }
+            Role::Restarter if pace.once_in(50) => self.publish_note(),
+            Role::Restarter if pace.once_in(150) => self.leave_by_chance(),
+            Role::Watcher if may_request => self.subscribe_next(&["will/+", NOTES, READINGS]),
+            Role::TransientWatcher if may_request => self.subscribe_next(&[GONE, READINGS]),
             Role::Reader if may_request => self.subscribe(EVERYTHING),
             _ => {}
         }
     }
 
     fn is_durable(&self) -> bool {
-        matches!(self.role, Role::Publisher | Role::Subscriber | Role::Worker | Role::Watcher | Role::Loner)
+        matches!(
+            self.role,
+            Role::Publisher | Role::Subscriber | Role::Worker | Role::Watcher | Role::Loner | Role::Restarter
+        )
     }
 
     fn has_retained_will(&self) -> bool {
@@ -249,52 +288,6 @@ impl Client {
         self.connection.as_ref().unwrap().send(packet);
     }
 
-    fn connect(&mut self, machines: &[Machine]) {
-        let id = next_number();
-        let is_device = self.role == Role::Device;
-        let will = if self.role == Role::Loner {
-            record(Event::WillLeft { connection: id, filter: GONE.into() });
-            Some(message(id, &format!("gone/{id}"), QoS::ExactlyOnce, false))
-        } else {
-            let topic = if is_device { PRESENCE.into() } else { format!("will/{id}") };
-            self.has_retained_will().then(|| message(id, &topic, QoS::ExactlyOnce, true))
-        };
-        let request = ConnectRequest {
-            client_id: text(&self.id()),
-            assigned: false,
-            principal: "someone".into(),
-            version: ProtocolVersion::V5,
-            clean_start: !self.is_durable(),
-            // The shard delivers only to the owner, so a device does not read the will that its own end has caused.
-            expiry: if self.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
-            receive_maximum: if self.is_durable() { rand::random_range(2..20) } else { u16::MAX },
-            will,
-            will_delay: self.will_delay,
-            access_revision: Some(1),
-        };
-        let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
-        let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
-        self.connection = Some(Connection::open(id, machines, node, request));
-        self.renew_patience();
-    }
-
-    /// Leaves the connection with all that it has not read. If it `stays_open`, its node does not notice.
-    pub(crate) fn leave(&mut self, stays_open: bool) {
-        let connection = self.connection.take().unwrap();
-        self.jobs.clear();
-        if self.session.take().is_some() && stays_open {
-            record(Event::Abandoned { connection: connection.id });
-            self.abandoned.push(connection);
-        } else {
-            record(Event::Closed { connection: connection.id });
-            self.wakes += Duration::from_millis(rand::random_range(0..300));
-        }
-        if !self.is_durable() {
-            (self.filters, self.request, self.unreleased) = Default::default();
-            self.flights.drain(..).for_each(|flight| record(Event::GivenUp { message: flight.id }));
-        }
-    }
-
     fn publish(&mut self, topic: String, retain: bool) {
         // A packet id is used again as early as the standard allows.
         let packet = (1..u16::MAX).find(|packet| self.flights.iter().all(|flight| flight.packet != *packet)).unwrap();
@@ -303,6 +296,25 @@ impl Client {
         record(Event::Published { message: id, topic, retain });
         self.send(ToNode::Publish(packet, message.clone().into()));
         self.flights.push(Flight { packet, id, message, has_pubrec: false });
+    }
+
+    fn publish_burst(&mut self) {
+        let topic = rand::random_range(0..TOPICS);
+        for _ in 0..rand::random_range(1..=self.burst) {
+            self.prompt(&format!("{}/{topic}", self.number));
+        }
+    }
+
+    /// Publishes only after the first SUBACK of the session. Before that it cannot tell if the next CONNACK resumes the session.
+    fn publish_note(&mut self) {
+        if !self.filters.is_empty() && self.flights.len() < WINDOW {
+            self.publish(NOTES.into(), false);
+        }
+    }
+
+    fn publish_reading(&self) {
+        let topic = format!("readings/{}", self.connection.as_ref().unwrap().id);
+        self.send(ToNode::Publish(0, message(next_number(), &topic, QoS::AtMostOnce, false).into()));
     }
 
     /// Subscribes to a filter, or unsubscribes if it has it.
@@ -319,6 +331,8 @@ impl Client {
         self.renew_patience();
         match packet {
             FromNode::Connack { present, filters } => self.on_connack(present, filters),
+            FromNode::Unavailable => self.connection.as_mut().unwrap().may_claim = false,
+            FromNode::Goodbye => unreachable!("it has sent no DISCONNECT on this connection"),
             FromNode::Taken(packet) => {
                 let place = self.flights.iter().position(|flight| flight.packet == packet).unwrap();
                 count(if self.role == Role::Loner { "unheard publishes" } else { OPERATIONS });
@@ -350,9 +364,14 @@ impl Client {
     }
 
     fn on_connack(&mut self, present: bool, filters: Vec<String>) {
-        let connection = self.connection.as_ref().unwrap().id;
-        let session =
-            if self.is_durable() { SessionId::Durable(self.number) } else { SessionId::Transient(connection) };
+        let &Connection { id: connection, node, .. } = self.connection.as_ref().unwrap();
+        // The shard refuses the earlier claims of this node from now on.
+        self.doubted.remove(&node);
+        let session = match self.role {
+            Role::Restarter => self.resume_or_restart(connection, &filters),
+            _ if self.is_durable() => SessionId::Durable(self.number),
+            _ => SessionId::Transient(connection),
+        };
         self.session = Some(session);
         count(OPERATIONS);
         let has_will = self.has_retained_will();
@@ -379,6 +398,10 @@ impl Client {
     }
 
     fn on_publish(&mut self, received: Received) {
+        if received.qos == QoS::AtMostOnce {
+            let Received { message, topic, .. } = received;
+            return record(Event::DeliveredAtQos0 { session: self.session.unwrap(), message, topic });
+        }
         if matches!(self.role, Role::Worker | Role::TransientWorker) {
             record(Event::SharedDelivered { message: received.message, dup: received.dup });
             return self.jobs.push(received);
@@ -408,6 +431,11 @@ fn is_open(connection: &mut Connection) -> bool {
             }
         }
     }
+}
+
+/// Returns a random topic of a [`Role::Publisher`].
+fn any_topic() -> String {
+    format!("{}/{}", rand::random_range(0..PUBLISHERS), rand::random_range(0..TOPICS))
 }
 
 fn message(id: MessageId, topic: &str, qos: QoS, retain: bool) -> Message {

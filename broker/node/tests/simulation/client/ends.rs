@@ -1,0 +1,153 @@
+//! How the connections and sessions of a client begin and end.
+
+use std::time::Duration;
+
+use covey_codec::{ProtocolVersion, QoS};
+use covey_mqtt::session::ConnectRequest;
+use tokio::sync::mpsc::error::TryRecvError;
+
+use super::{Client, GONE, PRESENCE, Role, SHARES, any_topic, message};
+use crate::connection::{Connection, FromNode, ToNode, text};
+use crate::history::{ConnectionId, Event, MessageId, SessionId, next_number, record};
+use crate::machine::Machine;
+use crate::scheduler::now;
+
+/// Sessions of a [`Role::Restarter`] have numbers above this one; other durable sessions have the number of their client.
+const RESTARTED: usize = 1000;
+
+/// A connection on which the client has sent DISCONNECT.
+#[derive(Debug)]
+pub(super) struct Parting {
+    connection: Connection,
+    /// Messages without an answer that the [`Role::Watcher`] has to get.
+    messages: Vec<MessageId>,
+}
+
+impl Client {
+    pub(super) fn connect(&mut self, machines: &[Machine]) {
+        let id = next_number();
+        let is_device = self.role == Role::Device;
+        let will = if self.role == Role::Loner {
+            record(Event::WillLeft { connection: id, filter: GONE.into() });
+            Some(message(id, &format!("gone/{id}"), QoS::ExactlyOnce, false))
+        } else {
+            let topic = if is_device { PRESENCE.into() } else { format!("will/{id}") };
+            self.has_retained_will().then(|| message(id, &topic, QoS::ExactlyOnce, true))
+        };
+        self.clean_start = !self.is_durable() || (self.role == Role::Restarter && rand::random_ratio(1, 3));
+        let request = ConnectRequest {
+            client_id: text(&self.id()),
+            assigned: false,
+            principal: "someone".into(),
+            version: ProtocolVersion::V5,
+            clean_start: self.clean_start,
+            // The shard delivers only to the owner, so a device does not read the will that its own end has caused.
+            expiry: if self.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
+            receive_maximum: if self.is_durable() { rand::random_range(2..20) } else { u16::MAX },
+            will,
+            will_delay: self.will_delay,
+            access_revision: Some(1),
+        };
+        let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
+        let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
+        // Only a claim through the same node is sure to follow the end of the former connection.
+        self.parting.take_if(|parting| parting.connection.node != node);
+        self.connection = Some(Connection::open(id, machines, node, request));
+        self.renew_patience();
+    }
+
+    /// Returns the session of a [`Role::Restarter`] whose CONNACK has these filters.
+    ///
+    /// Session Present does not tell: a Clean Start without an answer may have replaced the session with an empty one.
+    pub(super) fn resume_or_restart(&mut self, connection: ConnectionId, filters: &[String]) -> SessionId {
+        if let Some(session) = self.kept.filter(|_| !self.clean_start && !filters.is_empty()) {
+            return session;
+        }
+        let session = SessionId::Durable(RESTARTED + usize::try_from(connection).unwrap());
+        record(Event::Restarted { client: self.number, session, clean_start: self.clean_start });
+        self.forget_session();
+        self.kept = Some(session);
+        session
+    }
+
+    /// Sends DISCONNECT, closes the connection, or leaves it open.
+    pub(super) fn leave_by_chance(&mut self) {
+        if self.session.is_some() && rand::random_ratio(1, 3) {
+            self.disconnect();
+        } else {
+            self.leave(rand::random());
+        }
+    }
+
+    /// Leaves the connection with all that it has not read. If it `stays_open`, its node does not notice.
+    pub(crate) fn leave(&mut self, stays_open: bool) {
+        let connection = self.connection.take().unwrap();
+        if self.session.is_none() && connection.may_claim {
+            self.doubted.insert(connection.node);
+            if self.role == Role::Restarter && self.clean_start {
+                record(Event::CleanStartUnanswered { client: self.number });
+            }
+        }
+        if self.session.is_some() && stays_open {
+            record(Event::Abandoned { connection: connection.id });
+            self.abandoned.push(connection);
+        } else {
+            record(Event::Closed { connection: connection.id });
+            self.wakes += Duration::from_millis(rand::random_range(0..300));
+        }
+        self.forget_connection();
+    }
+
+    /// Sends a last request and DISCONNECT together. Every second time it waits for the close before it connects again.
+    fn disconnect(&mut self) {
+        match self.role {
+            Role::Publisher => self.publish_burst(),
+            Role::Device => self.publish(PRESENCE.into(), true),
+            Role::Restarter => self.publish_note(),
+            Role::Subscriber | Role::Visitor if self.request.is_none() => self.toggle(any_topic()),
+            Role::Worker if self.request.is_none() => self.toggle(SHARES[1].into()),
+            _ => {}
+        }
+        let connection = self.connection.take().unwrap();
+        record(Event::Disconnecting { connection: connection.id });
+        record(Event::Closed { connection: connection.id });
+        connection.send(ToNode::Disconnect);
+        // The others repeat their messages. They have to at QoS 2: a node that repeats a reservation after the end is refused.
+        let messages = self.flights.iter().filter(|_| self.role == Role::Device).map(|flight| flight.id).collect();
+        self.parting = self.doubted.is_empty().then_some(Parting { connection, messages });
+        self.forget_connection();
+        if rand::random() {
+            self.renew_patience();
+        } else {
+            self.deadline = now();
+        }
+    }
+
+    /// Reads the connection on which it has sent DISCONNECT, and discards all that comes before the close.
+    pub(super) fn read_goodbye(&mut self) {
+        while let Some(parting) = &mut self.parting {
+            match parting.connection.from.try_recv() {
+                Ok(FromNode::Goodbye) => {
+                    let Parting { connection, messages } = self.parting.take().unwrap();
+                    record(Event::Disconnected { connection: connection.id, messages });
+                }
+                Ok(_) => {}
+                Err(TryRecvError::Empty) => break,
+                Err(TryRecvError::Disconnected) => self.parting = None,
+            }
+        }
+    }
+
+    fn forget_connection(&mut self) {
+        self.session = None;
+        self.jobs.clear();
+        if !self.is_durable() {
+            self.forget_session();
+        }
+    }
+
+    fn forget_session(&mut self) {
+        (self.filters, self.request, self.unreleased) = Default::default();
+        self.flights.drain(..).for_each(|flight| record(Event::GivenUp { message: flight.id }));
+    }
+}
