@@ -12,8 +12,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::client::{OPERATIONS, Pace};
 use crate::disk::Unsynced;
 use crate::history::{Event, count, counted, record};
-use crate::machine::Machine;
 use crate::network::Link;
+use crate::operator::{LEFT, Operator};
 use crate::plan::Plan;
 use crate::scheduler::now;
 use crate::world::World;
@@ -24,6 +24,8 @@ pub(crate) const PARTITIONS: &str = "partitions";
 const MIN_OPERATIONS: u64 = 1000;
 /// Time in which they have to get there.
 const LIMIT: Duration = Duration::from_mins(10);
+/// Longest time for which faults go on while a seed waits for nodes to leave or to join.
+const SCALING: Duration = Duration::from_secs(30);
 /// Time before and after the start of a fault in which clients rush.
 const RUSH: Duration = Duration::from_millis(120);
 
@@ -58,7 +60,7 @@ pub(crate) enum Fault {
     LostDisk,
     /// The log is refused at the next start, and the disk is lost.
     FlippedBit,
-    /// The cluster is to have three, four or five of its five nodes. The others retire, but keep serving their clients.
+    /// The spec asks for three, four or five nodes, even if the operator has not completed the last change.
     Resize,
 }
 
@@ -73,6 +75,10 @@ pub(crate) fn run(seed: u64, root: &Path) {
     }
     world.pace = plan.pace;
     let mut healed = now();
+    if let Some(scaling) = plan.scaling {
+        world.operator = Some(Operator::new(plan.nodes, scaling.deletes_volumes));
+        healed = scale(&mut world, 3, &plan, &mut rng, |_| counted(LEFT) >= scaling.leavers);
+    }
     for fault in &plan.faults {
         healed = healed.max(strike(&mut world, *fault, &mut rng));
     }
@@ -81,18 +87,33 @@ pub(crate) fn run(seed: u64, root: &Path) {
         assert!(now() < end, "progress: only {} client operations", counted(OPERATIONS));
         healed = healed.max(strike(&mut world, *plan.kinds.choose(&mut rng).unwrap(), &mut rng));
     }
+    if let Some(scaling) = plan.scaling {
+        healed = healed.max(scale(&mut world, scaling.last_size, &plan, &mut rng, Operator::is_done));
+    }
     world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
     work_for(&mut world, healed.saturating_sub(now()));
-    // A node with an empty disk is not admitted while it is to retire.
-    if plan.nodes == 5 && counted("lost disks") > 0 {
-        grow(&mut world);
-    }
     world.finish();
+}
+
+/// Asks for a number of nodes and runs until a condition holds, under the other faults of the plan. Those end after [`SCALING`],
+/// since they can hold the operator up for ever. Returns the time at which the last one ends.
+fn scale(world: &mut World, size: usize, plan: &Plan, rng: &mut StdRng, holds: impl Fn(&Operator) -> bool) -> Duration {
+    world.operator.as_mut().unwrap().set_size(size);
+    let is_reached = |world: &World| holds(world.operator.as_ref().unwrap());
+    let kinds: Vec<Fault> = plan.kinds.iter().copied().filter(|kind| !matches!(kind, Fault::Resize)).collect();
+    let (end, mut healed) = (now() + SCALING, now());
+    while !is_reached(world) && now() < end {
+        healed = healed.max(strike(world, *kinds.choose(rng).unwrap(), rng));
+        // The operator stops a pod only while all nodes are ready.
+        work_for(world, Duration::from_millis(rng.random_range(0..2000)));
+    }
+    world.run_until(&format!("the cluster approaches {size} nodes"), is_reached);
+    healed
 }
 
 /// Injects a fault and runs for a part of its length. Returns the time at which it ends.
 fn strike(world: &mut World, fault: Fault, rng: &mut StdRng) -> Duration {
-    let nodes = world.machines.len();
+    let nodes = world.pods();
     let node = rng.random_range(0..nodes);
     let other = (node + rng.random_range(1..nodes)) % nodes;
     // Around an election timeout, a lease, or the end of an epoch.
@@ -132,23 +153,6 @@ fn rush(world: &mut World) {
     world.pace = usual;
 }
 
-/// Asks a node to set the size of the cluster. The request may fail.
-fn resize(machine: &Machine, size: u32) {
-    machine.spawn(|(_, membership)| async move {
-        if membership.resize(size).await.is_ok() {
-            count("changes of size");
-        }
-    });
-}
-
-/// Makes the cluster keep all five nodes.
-fn grow(world: &mut World) {
-    world.run_until("the cluster is to have five nodes", |world| {
-        world.machines.iter().for_each(|machine| resize(machine, 5));
-        world.nodes().all(|node| node.cluster_size() == Some(5))
-    });
-}
-
 fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration) {
     tracing::info!(?fault, node, other, ?until);
     count(&format!("{fault:?}"));
@@ -186,7 +190,7 @@ fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration)
         Fault::FailingDisk => world.machines[node].fail_disk(),
         Fault::StalledConnections => world.network.stall_streams(node, until),
         Fault::LostDisk => world.machines[node].lose_disk(),
-        Fault::Resize => resize(&world.machines[node], rand::random_range(3..=5)),
+        Fault::Resize => world.operator.as_mut().unwrap().set_size(rand::random_range(3..=5)),
         Fault::FlippedBit => world.machines[node].flip_bit(),
     }
 }

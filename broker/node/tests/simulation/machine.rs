@@ -1,4 +1,4 @@
-//! A machine: a disk, and a broker process that is started again whenever it has ended.
+//! A machine: a disk, and a broker process that is started again whenever it has ended, as long as its pod runs.
 //!
 //! The log is on the simulated disk. Marker and state store are real files, whose fsyncs `files` records.
 
@@ -14,7 +14,7 @@ use axum::response::Response;
 use covey_contract::config::Config;
 use covey_log::marker::{Directory, Expected};
 use covey_log::segment::{Expect, Log, OpenError, Options, Writer};
-use covey_node::{Identity, Node, Observer, StartOptions, Started, peer_services, start};
+use covey_node::{Identity, Node, Observer, Obsolete, StartOptions, Started, peer_services, start};
 use covey_peer::{Pool, Role, serve_streams};
 use covey_raft::Tuning;
 use covey_supervise::Supervisor;
@@ -30,8 +30,18 @@ use crate::history::count;
 use crate::network::Network;
 use crate::scheduler::{Scheduler, now, once_in};
 
+/// State of the pod of a machine. A process starts only while it is `Running`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pod {
+    Running,
+    /// The pod was deleted, and its process may not have ended yet.
+    Stopping,
+    Absent,
+}
+
 pub(crate) struct Machine {
     ordinal: usize,
+    pub(crate) pod: Pod,
     config: Arc<Config>,
     network: Network,
     dir: PathBuf,
@@ -88,6 +98,7 @@ impl Machine {
         let (disk, is_failing, is_damaged, is_rolled_back, process, paused_until, slow_until) = Default::default();
         Self {
             ordinal,
+            pod: Pod::Running,
             config,
             network,
             dir,
@@ -107,6 +118,22 @@ impl Machine {
     /// Returns the node, if it has started.
     pub(crate) fn node(&self) -> Option<&Node> {
         Some(&self.process.as_ref()?.started.get()?.0)
+    }
+
+    /// Returns the node, if it would answer a request for its status.
+    pub(crate) fn answering(&self) -> Option<&Node> {
+        self.node().filter(|_| now() >= self.paused_until)
+    }
+
+    /// Returns whether the operator sees the pod as ready.
+    pub(crate) fn is_ready(&self) -> bool {
+        let serves = self.answering().is_some_and(Node::is_member) && self.has_lease() && self.listener().is_some();
+        serves && self.pod == Pod::Running
+    }
+
+    /// Returns whether a process exists, even if it is paused or its node has not started.
+    pub(crate) fn has_process(&self) -> bool {
+        self.process.is_some()
     }
 
     /// Returns whether the node has started and has a lease by its own clock.
@@ -133,7 +160,7 @@ impl Machine {
 
     /// Gives the machine its turn of one tick.
     pub(crate) fn step(&mut self) {
-        if now() < self.paused_until {
+        if now() < self.paused_until || (self.pod != Pod::Running && !self.has_process()) {
             return;
         }
         let _span = error_span!("machine", n = self.ordinal).entered();
@@ -160,6 +187,9 @@ impl Machine {
                 return self.crash(outcomes[rand::random_range(0..outcomes.len())]);
             }
             if let Some(reason) = process.identity.obsolete().now_or_never() {
+                if reason == Obsolete::Left {
+                    return self.crash(Unsynced::Kept);
+                }
                 assert!(self.is_rolled_back, "node {} was refused: {reason}", self.ordinal);
                 return self.lose_disk();
             }
@@ -221,6 +251,11 @@ impl Machine {
     pub(crate) fn lose_disk(&mut self) {
         count("lost disks");
         self.crash(Unsynced::Lost);
+        self.empty_disk();
+    }
+
+    /// Replaces the disk with an empty one. No process must exist.
+    pub(crate) fn empty_disk(&mut self) {
         files::remove(&self.dir);
         (self.disk, self.is_rolled_back, self.is_damaged) = (Sim::default(), false, false);
     }
@@ -265,13 +300,18 @@ impl Machine {
         (self.disk, self.is_rolled_back) = (log, true);
     }
 
-    fn boot(&self) -> Process {
+    fn boot(&mut self) -> Process {
         let name = format!("simulation-{}", self.ordinal);
         let (expect, claimed) =
             match Directory::open(&self.dir, &Expected { cluster_id: None, node_name: &name }).unwrap() {
                 Directory::Fresh(fresh) => (Expect::Newcomer, fresh.create()),
                 Directory::Existing(existing) => (Expect::Member, existing.claim()),
-                Directory::Left(_) => panic!("node {} has left the cluster", self.ordinal),
+                Directory::Left(left) => {
+                    count("kept volumes emptied");
+                    // A broker has its log in the directory.
+                    self.disk = Sim::default();
+                    (Expect::Newcomer, left.empty().unwrap().create())
+                }
             };
         let has_log_failed = Arc::new(AtomicBool::new(false));
         let failed = has_log_failed.clone();

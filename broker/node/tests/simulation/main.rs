@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  plan ─► faults ─► world ─┬─ clients ══ connection ── node ── log ── disk        history ─► covey-checker
-//!                           └─ network ════════════════╝  (a machine, with a scheduler of its own)
+//!                           ├─ network ════════════════╝  (a machine, with a scheduler of its own)
+//!                           └─ operator
 //! ```
 //!
 //! Each seed runs in a process of its own, with `preload.c`. docs/simulation.md says how to run and replay seeds, and what
@@ -21,6 +22,7 @@ mod files;
 mod history;
 mod machine;
 mod network;
+mod operator;
 mod plan;
 mod scheduler;
 mod schedules;
@@ -42,7 +44,7 @@ const SEEDS: Range<u64> = 0..16;
 const TIME_LIMIT: &str = "10m";
 
 /// Faults that must occur, and cases that the checker must judge, in [`SEEDS`] and in each hundred of a longer range.
-const EXPECTED: [&str; 25] = [
+const EXPECTED: &[&str] = &[
     "elections",
     "crashes",
     faults::PARTITIONS,
@@ -53,7 +55,8 @@ const EXPECTED: [&str; 25] = [
     "flipped bits",
     "spread leaders",
     "orderly stops",
-    "changes of size",
+    operator::LEFT,
+    operator::JOINED,
     files::INTERRUPTED,
     schedules::REFUSALS,
     "owed messages",
@@ -171,7 +174,7 @@ fn run_seeds(seeds: Range<u64>) {
         }
         // Fewer seeds may lack a rare fault.
         if number.is_multiple_of(100) || (seeds == SEEDS && seed + 1 == SEEDS.end) {
-            for name in EXPECTED {
+            for &name in EXPECTED {
                 assert!(hundred.contains_key(name) || !failed.is_empty(), "the seeds up to {seed} had no {name}");
             }
             hundred.clear();

@@ -55,6 +55,20 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<Fault>,
     /// Further faults are drawn from these until the clients have completed enough operations.
     pub(crate) kinds: Vec<Fault>,
+    /// Set in the seeds with [`Fault::Resize`].
+    pub(crate) scaling: Option<Scaling>,
+}
+
+/// How an operator changes the size of a cluster of five nodes.
+#[derive(Clone, Copy)]
+pub(crate) struct Scaling {
+    /// Number of nodes that leave before the first faults of the plan.
+    pub(crate) leavers: u64,
+    /// Set if a volume is deleted with its pod. Otherwise the node starts on it again when the cluster grows.
+    pub(crate) deletes_volumes: bool,
+    /// Number of nodes at the end. Never four: the operator would wait for ever for an empty node 3, which a cluster that
+    /// was told to have three nodes does not admit.
+    pub(crate) last_size: usize,
 }
 
 impl Plan {
@@ -63,15 +77,23 @@ impl Plan {
         let kinds = if is_long { KINDS.len() } else { rng.random_range(2..=5) };
         let mut kinds: Vec<Fault> = KINDS.sample(rng, kinds).copied().collect();
         let mut faults = if is_long { kinds.repeat(2) } else { (0..MIN_FAULTS).map(|_| pick(&kinds, rng)).collect() };
-        if seed % 20 == 13 {
+        let resizes = seed % 20 == 13;
+        if resizes {
             kinds.push(Fault::Resize);
             faults.extend(vec![Fault::Resize; if is_long { 6 } else { 2 }]);
         }
         // A seed loses at most one disk, so that a majority is always left.
-        if seed % 3 == 1 && !rolls_a_disk_back(seed) {
+        let loses_a_disk = seed % 3 == 1 || rolls_a_disk_back(seed);
+        if loses_a_disk && !rolls_a_disk_back(seed) {
             faults.push(if seed % 4 == 2 { Fault::FlippedBit } else { Fault::LostDisk });
         }
         faults.shuffle(rng);
+        let scaling = resizes.then(|| Scaling {
+            leavers: rng.random_range(1..=2),
+            // A volume is deleted before its member leaves, so it is a lost disk if the cluster grows in between.
+            deletes_volumes: !loses_a_disk,
+            last_size: if seed % 40 == 13 { 5 } else { 3 },
+        });
         let schedule = schedule_of(seed);
         // The times in the schedules assume fast disks and links.
         let mut time =
@@ -85,6 +107,7 @@ impl Plan {
             schedule,
             faults,
             kinds,
+            scaling,
         }
     }
 }

@@ -13,8 +13,9 @@ use covey_types::GroupId;
 
 use crate::client::{Client, PUBLISHERS, Pace, Role};
 use crate::history::{Event, count, record};
-use crate::machine::Machine;
+use crate::machine::{Machine, Pod};
 use crate::network::Network;
+use crate::operator::Operator;
 use crate::plan::Plan;
 use crate::scheduler::{now, tick};
 
@@ -24,7 +25,7 @@ pub(crate) const SHARDS: u16 = 3;
 const LIMIT: Duration = Duration::from_mins(1);
 /// Time without a packet for any client after which nothing more is expected.
 const SILENCE: Duration = Duration::from_secs(4);
-/// Interval at which conditions and leaders are looked at.
+/// Interval at which conditions and leaders are looked at, and at which the operator acts.
 const LOOK: Duration = Duration::from_millis(100);
 
 pub(crate) struct World {
@@ -33,6 +34,8 @@ pub(crate) struct World {
     pub(crate) network: Network,
     pub(crate) clients: Vec<Client>,
     pub(crate) pace: Pace,
+    /// `None` while the size of the cluster is fixed.
+    pub(crate) operator: Option<Operator>,
     /// Highest term in which each group was seen with a leader.
     terms: BTreeMap<GroupId, u64>,
 }
@@ -46,7 +49,8 @@ impl World {
         let machines = (0..nodes)
             .map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), plan.write_time, root))
             .collect();
-        let mut world = Self { machines, network, clients: Vec::new(), pace: Pace::FINISH, terms: BTreeMap::new() };
+        let mut world =
+            Self { machines, network, clients: Vec::new(), pace: Pace::FINISH, operator: None, terms: BTreeMap::new() };
         world.form();
         let roles = [[Role::Publisher; PUBLISHERS].as_slice(), &[Role::Subscriber; 4], &[Role::Visitor; 2]].concat();
         world.clients.push(Client::new(roles.len(), Role::Watcher, QoS::ExactlyOnce));
@@ -122,11 +126,18 @@ impl World {
         self.machines.iter().filter_map(Machine::node)
     }
 
-    /// Returns whether all nodes serve, and each group has a leader and the voters that it is to have, in sync.
+    /// Returns the number of machines without those at the end that have no pod. Clients and faults choose among them.
+    pub(crate) fn pods(&self) -> usize {
+        self.machines.iter().rposition(|machine| machine.pod != Pod::Absent).unwrap() + 1
+    }
+
+    /// Returns whether the cluster has its size, all nodes serve, and each group has a leader and the voters that it is to have,
+    /// in sync.
     fn is_whole(&self) -> bool {
         let led: BTreeSet<GroupId> = self.nodes().flat_map(Node::groups_led).collect();
         let is_settled = |node: &Node| node.groups_changing().next().is_none() && node.voters_behind().is_empty();
-        self.machines.iter().all(Machine::has_lease)
+        self.operator.as_ref().is_none_or(Operator::is_done)
+            && self.machines[..self.pods()].iter().all(Machine::has_lease)
             && self.nodes().all(|node| is_settled(node) && node.groups().all(|group| led.contains(&group)))
     }
 
@@ -136,8 +147,9 @@ impl World {
             tick();
             self.network.step();
             self.machines.iter_mut().for_each(Machine::step);
+            let pods = self.pods();
             for number in 0..self.clients.len() {
-                self.clients[number].step(&self.machines, self.pace);
+                self.clients[number].step(&self.machines[..pods], self.pace);
                 // Right after a SUBACK a node is most likely to lack the route.
                 if let Some(topic) = self.clients[number].subscribed.take() {
                     self.clients.iter_mut().for_each(|client| client.prompt(&topic));
@@ -145,6 +157,9 @@ impl World {
             }
             if now().as_millis().is_multiple_of(LOOK.as_millis()) {
                 self.count_elections();
+                if let Some(operator) = &mut self.operator {
+                    operator.look(&mut self.machines);
+                }
             }
         }
     }
@@ -162,6 +177,7 @@ impl World {
     }
 
     fn log_state(&self) {
+        tracing::info!(operator = ?self.operator);
         for node in self.nodes() {
             for group in node.groups() {
                 tracing::info!(node = %node.id(), %group, status = ?node.group_status(group));
