@@ -83,7 +83,9 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
     let was_told_another = reports().any(|report| ![0, wanted].contains(&report.cluster_size));
     let knows_another = reports().any(|report| report.cluster_size != wanted);
     if was_told_another || shrinks && knows_another {
-        return if shrinks { may_resize(nodes, wanted) } else { Step::Resize { nodes: wanted } };
+        // A larger size must not wait for ready nodes: meta admits an empty disk beyond the former size only afterwards.
+        let raises = was_told_another && reports().all(|report| report.cluster_size <= wanted);
+        return if shrinks && !raises { may_resize(nodes, wanted) } else { Step::Resize { nodes: wanted } };
     }
     let gone = reports().flat_map(|report| &report.members).find(|member| member.ordinal >= applied);
     if let Some(member) = gone {
@@ -264,6 +266,7 @@ mod tests {
             nodes
         };
         assert!(waits(&decide(&lost(2), 3)), "node 2 stays, and joins again");
+        assert_eq!(decide(&lost(3), 4), Step::Resize { nodes: 4 }, "node 3 is to stay after all, and must be admitted");
         let mut nodes = lost(4);
         assert_eq!(decide(&nodes, 3), Step::RemovePod { replicas: 4, pod: "mosaic-4".into() });
         nodes[0].report.as_mut().unwrap().groups_changing = 1;

@@ -138,7 +138,9 @@ impl Operator {
         let wanted: u32 = self.wanted.try_into().unwrap();
         // Before the first Resize any node may join, so a cluster that grows need not know its size.
         if nodes.iter().any(|node| node.cluster_size().map_or(shrinks, |size| size != wanted)) {
-            return if shrinks && !are_ready { Step::Wait } else { Step::Tell(Change::Resize(wanted)) };
+            let told = || nodes.iter().filter_map(|node| node.cluster_size());
+            let raises = told().any(|size| size < wanted) && told().all(|size| size <= wanted);
+            return if shrinks && !raises && !are_ready { Step::Wait } else { Step::Tell(Change::Resize(wanted)) };
         }
         let gone = members_of(nodes.iter().copied()).into_iter().find(|(ordinal, _)| *ordinal >= self.replicas);
         match gone {

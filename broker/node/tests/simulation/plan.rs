@@ -66,8 +66,7 @@ pub(crate) struct Scaling {
     pub(crate) leavers: u64,
     /// Set if a volume is deleted with its pod. Otherwise the node starts on it again when the cluster grows.
     pub(crate) deletes_volumes: bool,
-    /// Number of nodes at the end. Never four: the operator would wait for ever for an empty node 3, which a cluster that
-    /// was told to have three nodes does not admit.
+    /// Number of nodes at the end.
     pub(crate) last_size: usize,
 }
 
@@ -92,7 +91,7 @@ impl Plan {
             leavers: rng.random_range(1..=2),
             // A volume is deleted before its member leaves, so it is a lost disk if the cluster grows in between.
             deletes_volumes: !loses_a_disk,
-            last_size: if seed % 40 == 13 { 5 } else { 3 },
+            last_size: if seed % 40 == 13 { 5 } else { rng.random_range(3..=4) },
         });
         let schedule = schedule_of(seed);
         // The times in the schedules assume fast disks and links.
