@@ -28,6 +28,10 @@ impl Membership {
         let mut saved = Instant::now();
         while !shutdown.is_cancelled() {
             let members = self.node.members_by_ordinal();
+            // A node that was removed after its last hello gets no lease, and only the reply to a hello tells it why.
+            if !self.node.has_lease() {
+                told.clear();
+            }
             self.tell_position(&members, &mut told).await;
             if saved.elapsed() >= SAVE_INTERVAL {
                 self.save_disks(members.into_values().collect()).await;
