@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use covey_core::meta::{Answer, Command};
 use covey_core::shard::{Operation, Outcome, Publication, Will};
-use covey_raft::{Leadership, RaftGroups};
+use covey_raft::RaftGroups;
 use covey_types::GroupId;
 use futures::future::BoxFuture;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tracing::warn;
 
 use crate::Observer;
@@ -42,25 +42,13 @@ pub(crate) struct NodeLeaderContext {
     pub(crate) sessions: NodeSessions,
 }
 
-/// Waits for an answer of meta's leader. Returns `None` after [`PROPOSE_TIMEOUT`], or once the leadership changes: a node that has
-/// fallen silent often led the shard too, and its successor there serves only after its fence is committed.
-async fn await_answer<T>(mut leadership: watch::Receiver<Leadership>, answer: impl Future<Output = T>) -> Option<T> {
-    leadership.mark_unchanged();
-    tokio::select! {
-        biased;
-        answer = tokio::time::timeout(PROPOSE_TIMEOUT, answer) => answer.ok(),
-        Ok(()) = leadership.changed() => None,
-    }
-}
-
 impl LeaderContext for NodeLeaderContext {
     fn propose_meta(&self, command: Command) -> BoxFuture<'static, Option<u64>> {
         let (raft, command) = (self.raft.clone(), command.encode());
         Box::pin(async move {
             loop {
-                let leadership = raft.leadership(GroupId::META);
                 let proposed = raft.propose_at_leader(GroupId::META, command.clone());
-                if let Some(Ok(response)) = await_answer(leadership, proposed).await {
+                if let Ok(Ok(response)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await {
                     raft.await_applied(GroupId::META, response.index).await;
                     let done = Answer::decode(&response.bytes) == Some(Answer::Done);
                     return done.then_some(response.index);
@@ -122,22 +110,5 @@ impl LeaderContext for NodeLeaderContext {
 
     fn on_returned(&self, offline: Duration) {
         self.observer.returned(offline);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_proposal_does_not_wait_for_a_leader_that_was_replaced() {
-        let (known, leadership) = watch::channel(Leadership::default());
-        known.send_modify(|leadership| leadership.term = 1);
-        let mut answer = Box::pin(await_answer(leadership, std::future::pending::<()>()));
-        assert_eq!(answer.as_mut().now_or_never(), None, "an earlier change does not count");
-        known.send_modify(|leadership| leadership.term = 2);
-        assert_eq!(answer.now_or_never(), Some(None));
     }
 }

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto::{AwaitRouteRequest, Frame, peer_client::PeerClient};
-use covey_raft::{Channels, Leadership, MAX_MESSAGE, Purpose, RaftGroups};
+use covey_raft::{Channels, MAX_MESSAGE, Purpose, RaftGroups, unless_replaced, until_replaced};
 use covey_types::{GroupId, NodeId, ShardId};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 
@@ -123,9 +123,10 @@ impl Network {
     }
 
     /// Asks the meta leader once to wait until every leased node has applied meta up to the index. Returns `false`
-    /// without a confirmation within `timeout`.
+    /// without a confirmation within `timeout`, or once another node leads.
     pub(crate) async fn await_route(&self, index: u64, timeout: Duration) -> bool {
-        let Some(leader) = self.raft.leadership(GroupId::META).borrow().leader else { return false };
+        let leadership = self.raft.leadership(GroupId::META);
+        let Some(leader) = leadership.borrow().leader else { return false };
         let asked = async {
             if leader == self.node {
                 return self.ask_grantor(|answer| Request::AwaitRoute(index, answer)).await;
@@ -133,7 +134,7 @@ impl Network {
             self.peer(leader).await?.await_route(AwaitRouteRequest { index }).await.ok().map(|_| ())
         };
         // A leader that lost its majority does not answer.
-        tokio::time::timeout(timeout, asked).await.ok().flatten().is_some()
+        matches!(tokio::time::timeout(timeout, unless_replaced(leadership, leader, asked)).await, Ok(Some(Some(()))))
     }
 
     /// Returns the node to ask for the shard's leader. Without a replica of the shard, this node cannot know who leads it and
@@ -197,16 +198,8 @@ impl ShardDialer for Network {
                 Ok(()) = leadership.changed() => return None,
             };
             // The connection to a node that has fallen silent lasts for seconds.
-            Some(Link { to, from: from.take_until(replaced(leadership, leader, term)).boxed() })
+            Some(Link { to, from: from.take_until(until_replaced(leadership, leader, term)).boxed() })
         })
-    }
-}
-
-/// Resolves when another node than `leader` is known to lead a term after `term`; never on a node without a replica of the group.
-async fn replaced(mut leadership: watch::Receiver<Leadership>, leader: NodeId, term: u64) {
-    let is_replaced = |now: &Leadership| now.term > term && now.leader.is_some_and(|now| now != leader);
-    if leadership.wait_for(is_replaced).await.is_err() {
-        std::future::pending::<()>().await;
     }
 }
 
@@ -218,25 +211,5 @@ impl PeerDialer for Network {
             let from = peer.transient(UnboundedReceiverStream::new(frames)).await.ok()?.into_inner();
             Some(Stream { to, from: from.boxed() })
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    #[test]
-    fn a_link_ends_only_when_another_node_leads_a_later_term() {
-        let [dialled, other] = [1, 2].map(NodeId::new);
-        let ends = |term, leader| {
-            let (_known, leadership) = watch::channel(Leadership { term, leader, ours: false });
-            replaced(leadership, dialled, 5).now_or_never().is_some()
-        };
-        assert!(ends(6, Some(other)));
-        assert!(!ends(5, Some(other)) && !ends(6, None) && !ends(6, Some(dialled)));
-        let without_replica = watch::channel(Leadership::default()).1;
-        assert!(replaced(without_replica, dialled, 0).now_or_never().is_none());
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_types::GroupId;
+use covey_types::{GroupId, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
@@ -90,5 +90,48 @@ impl Watcher {
             tracing::error!(group = %self.group, reason, "a group cannot continue; the process ends");
             (self.context.fatal)(self.group, &reason);
         }
+    }
+}
+
+/// Resolves when another node than `leader` is known to lead a term after `term`; never on a node without a replica of the group.
+pub async fn until_replaced(mut leadership: watch::Receiver<Leadership>, leader: NodeId, term: u64) {
+    let is_replaced = |now: &Leadership| now.term > term && now.leader.is_some_and(|now| now != leader);
+    if leadership.wait_for(is_replaced).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Waits for the answer of `leader`. Returns `None` once another node leads a later term: a request to a node that has fallen silent
+/// stays open for seconds, and its successor serves long before.
+pub async fn unless_replaced<T>(
+    leadership: watch::Receiver<Leadership>,
+    leader: NodeId,
+    answer: impl Future<Output = T>,
+) -> Option<T> {
+    let term = leadership.borrow().term;
+    tokio::select! {
+        biased;
+        answer = answer => Some(answer),
+        () = until_replaced(leadership, leader, term) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_leader_is_replaced_only_when_another_node_leads_a_later_term() {
+        let [asked, other] = [1, 2].map(NodeId::new);
+        let is_replaced = |term, leader| {
+            let (_known, leadership) = watch::channel(Leadership { term, leader, ours: false });
+            until_replaced(leadership, asked, 5).now_or_never().is_some()
+        };
+        assert!(is_replaced(6, Some(other)));
+        assert!(!is_replaced(5, Some(other)) && !is_replaced(6, None) && !is_replaced(6, Some(asked)));
+        let without_replica = watch::channel(Leadership::default()).1;
+        assert!(until_replaced(without_replica, asked, 0).now_or_never().is_none());
     }
 }

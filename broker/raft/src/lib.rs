@@ -65,6 +65,7 @@ use proposals::PipelineState;
 use retention::Volume;
 use state_store::StateStore;
 
+pub use leadership::{unless_replaced, until_replaced};
 pub use network::MAX_MESSAGE;
 pub use proposals::Pipeline;
 pub use recovery::take_over;

@@ -49,8 +49,9 @@ impl LogStore {
     pub(super) async fn align_with(&mut self, applied: Option<LogId>) -> io::Result<()> {
         let Some(applied) = applied else { return Ok(()) };
         let next = applied.index.saturating_add(1);
-        let entry = self.read(applied.index..next, 0).await?.pop();
-        if entry.is_some_and(|entry| entry.log_id == applied) || self.purged()? == Some(applied) {
+        if self.purged()? == Some(applied)
+            || self.read(applied.index..next, 0).await?.pop().is_some_and(|entry| entry.log_id == applied)
+        {
             return Ok(());
         }
         // The next start repeats this if the records are lost.

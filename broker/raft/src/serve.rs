@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 
 use super::RaftGroups;
 use super::group::Group;
+use super::leadership::unless_replaced;
 use super::network::{forward, peer_client, server};
 use super::types::{ProposeError, Purpose, ReadError, Response};
 
@@ -103,20 +104,23 @@ impl RaftGroups {
     /// the caller sets one, and must treat a command without an answer as [`ProposeError::Unknown`].
     ///
     /// # Errors
-    /// Returns [`ProposeError`] if no leader is known or reached, or the fate of the command is unknown.
+    /// Returns [`ProposeError`] if no leader is known or reached, or the fate of the command is unknown. That is so as soon as
+    /// another node has replaced the leader that was asked.
     pub fn propose_at_leader(&self, id: GroupId, command: Bytes) -> BoxFuture<'_, Result<Response, ProposeError>> {
         Box::pin(async move {
             let group = self.group(id).ok_or(ProposeError::Stopped)?;
             let mut asked = BTreeSet::new();
             let mut next = group.leadership.borrow().leader;
             while let Some(leader) = next.filter(|leader| asked.insert(*leader)) {
-                let result = if leader == self.node() {
-                    group.propose(command.clone(), None).await
-                } else {
-                    let Some(mut peer) = self.leader_client(&group, leader).await else { break };
+                let asking = async {
+                    if leader == self.node() {
+                        return group.propose(command.clone(), None).await;
+                    }
+                    let mut peer = self.leader_client(&group, leader).await.ok_or(ProposeError::NotLeader(next))?;
                     let request = proto::ProposeRequest { group: u32::from(id.get()), command: command.clone() };
                     forward::read_propose(peer.propose(request).await.map(tonic::Response::into_inner))
                 };
+                let result = unless_replaced(self.leadership(id), leader, asking).await.ok_or(ProposeError::Unknown)?;
                 match result {
                     Err(ProposeError::NotLeader(hint)) => next = hint,
                     other => return other,
@@ -129,20 +133,22 @@ impl RaftGroups {
     /// Returns a read index, from here or from the leader, following its hints; each node is asked once.
     ///
     /// # Errors
-    /// Returns [`ReadError`] if no leader is known, reached or confirmed by a majority.
+    /// Returns [`ReadError`] if no leader is known, reached or confirmed by a majority, or if another node replaces it first.
     pub fn read_index_at_leader(&self, id: GroupId) -> BoxFuture<'_, Result<u64, ReadError>> {
         Box::pin(async move {
             let group = self.group(id).ok_or(ReadError::Stopped)?;
             let mut asked = BTreeSet::new();
             let mut next = group.leadership.borrow().leader;
             while let Some(leader) = next.filter(|leader| asked.insert(*leader)) {
-                let result = if leader == self.node() {
-                    group.read_index().await
-                } else {
-                    let Some(mut peer) = self.leader_client(&group, leader).await else { break };
+                let asking = async {
+                    if leader == self.node() {
+                        return group.read_index().await;
+                    }
+                    let mut peer = self.leader_client(&group, leader).await.ok_or(ReadError::NotLeader(next))?;
                     let request = proto::ReadIndexRequest { group: u32::from(id.get()) };
                     forward::read_read_index(peer.read_index(request).await.map(tonic::Response::into_inner))
                 };
+                let result = unless_replaced(self.leadership(id), leader, asking).await.ok_or(ReadError::NoQuorum)?;
                 match result {
                     Err(ReadError::NotLeader(hint)) => next = hint,
                     other => return other,

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::harness::{GROUP, PATIENCE, POISON, TestCluster, UNREADABLE, command, eventually, members, parse, quiet};
 use covey_contract::config::Raft as Timing;
-use covey_raft::{ChangeError, ProposeError, RaftGroups, Tuning};
+use covey_raft::{ChangeError, ProposeError, RaftGroups, ReadError, Tuning};
 
 type Nodes = Arc<RwLock<BTreeMap<u64, RaftGroups>>>;
 
@@ -264,4 +264,21 @@ async fn ends_the_process(client: u32, reason: &str) {
         }
     }
     eventually("no process ended", || cluster.fatal.lock().iter().any(|told| told.contains(reason))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_to_a_silent_leader_end_when_another_node_leads() {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    let leader = cluster.leader(GROUP).await;
+    let follower = cluster.cluster(*cluster.nodes.keys().find(|id| **id != leader).unwrap());
+    let known = follower.leadership(GROUP);
+    eventually("the follower knows its leader", || known.borrow().leader.is_some_and(|id| id.get() == leader)).await;
+    cluster.net.silent.write().insert(leader);
+    cluster.net.cut(leader);
+    let requests = async {
+        tokio::join!(follower.propose_at_leader(GROUP, command(1, 1, 0)), follower.read_index_at_leader(GROUP))
+    };
+    let answers = timeout(PATIENCE, requests).await.unwrap();
+    assert!(matches!(answers, (Err(ProposeError::Unknown), Err(ReadError::NoQuorum))), "{answers:?}");
+    cluster.stop_all().await;
 }

@@ -24,6 +24,8 @@ pub(crate) struct Net {
     pub(crate) addresses: RwLock<BTreeMap<u32, SocketAddr>>,
     /// Nodes that neither reach others nor are reached.
     cut: RwLock<BTreeSet<u64>>,
+    /// Nodes to which a new connection neither succeeds nor fails.
+    pub(crate) silent: RwLock<BTreeSet<u64>>,
     /// Pairs of nodes: the first one's connection for watching the second one has ended, all others work.
     pub(crate) unwatched: RwLock<BTreeSet<(u64, u64)>>,
     /// Pairs whose first node has begun to watch its connection to the second.
@@ -67,6 +69,9 @@ impl Channels for Wire {
         self.net.asked.fetch_add(1, Ordering::Relaxed);
         let ordinal = ordinal.get();
         Box::pin(async move {
+            if self.net.silent.read().contains(&node.get()) {
+                return std::future::pending().await;
+            }
             self.net.check(self.node, node.get())?;
             let address = *self.net.addresses.read().get(&ordinal).ok_or("no address")?;
             if let Some((known, channel)) = self.cached.lock().get(&(ordinal, purpose))
