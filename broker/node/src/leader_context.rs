@@ -76,6 +76,10 @@ impl LeaderContext for NodeLeaderContext {
         Box::pin(async move { retained.read(reading).await })
     }
 
+    fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool {
+        self.retained.is_replaced(topic, index, body)
+    }
+
     fn publish_will(&self, key: Box<str>, will: Will, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
         let wills = self.wills.clone();
         Box::pin(async move { wills.publish(key, will, routed).await })

@@ -189,7 +189,7 @@ impl Parts {
         let Self { config, id, raft, states, format_level, retained, network, observer, tasks } = self;
         let filters = Filters::new(config.mqtt.max_buffered_bytes);
         let budget = Budget::new(usize::try_from(config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
-        let registry = Registry::new(filters.clone(), observer.clone(), budget.clone());
+        let registry = Registry::new(filters.clone(), retained.clone(), observer.clone(), budget.clone());
         let deliver = registry.clone();
         let incoming = Incoming::new(filters.clone(), Arc::new(move |message| deliver.deliver_from_peer(&message)));
         let lease = Lease::new();

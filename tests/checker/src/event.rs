@@ -80,6 +80,8 @@ pub enum Event {
     Delivered { session: SessionId, received: Received, is_new: bool },
     /// A delivery of a QoS 0 message. All messages of its topic come from one connection.
     DeliveredAtQos0 { session: SessionId, message: MessageId, topic: String },
+    /// A retained or live copy for a subscription at QoS 0, for which the history has no [`Event::Requested`].
+    Displayed { connection: ConnectionId, received: Received },
     /// A delivery of a shared subscription.
     SharedDelivered { message: MessageId, dup: bool },
     /// PUBACK of a member for such a delivery.

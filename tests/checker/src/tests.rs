@@ -111,6 +111,22 @@ fn a_subscription_gets_the_last_retained_message() {
 }
 
 #[test]
+fn retained_and_live_copies_keep_their_order() {
+    let stored = [acknowledged(1, true), acknowledged(2, true)].concat();
+    let copy = |connection, message, retain| {
+        [Event::Displayed { connection, received: Received { retain, ..received(message, 0) } }]
+    };
+    violates(&[], &[&stored, &copy(9, 1, false), &copy(9, 2, true), &copy(9, 2, false)]);
+    violates(&["retained_order"], &[&stored, &copy(9, 2, true), &copy(9, 1, false)]);
+    violates(&["retained_order"], &[&stored, &copy(9, 2, false), &copy(9, 1, true)]);
+    violates(&[], &[&stored, &copy(9, 2, false), &copy(10, 1, true)]);
+    let late = [delivered(Received { retain: true, ..received(2, 1) }), got(1, 2)].concat();
+    violates(&["retained_order"], &[&stored, &late]);
+    let repeated = [Event::Repeated { message: 1, qos: QoS::ExactlyOnce }];
+    violates(&[], &[&stored[..1], &repeated, &stored[1..], &late]);
+}
+
+#[test]
 fn a_durable_session_is_present_with_its_subscriptions() {
     let (first, suback) = (connected(false, false, None), subscribed(SESSION, TOPIC));
     violates(&[], &[&first, &suback, &connected(false, true, Some(&[TOPIC])), &connected(false, true, None)]);

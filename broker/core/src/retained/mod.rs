@@ -372,6 +372,11 @@ impl RetainedState {
         self.messages.get(&topic.parse().ok()?).filter(|message| message.index == index)?.at(now)
     }
 
+    /// Returns the log index of the topic's message, expired or not; `None` if it has none.
+    pub fn index_of(&self, topic: &str) -> Option<u64> {
+        self.messages.get(&topic.parse().ok()?).map(|message| message.index)
+    }
+
     /// Returns whether messages have expired at group time `now` (milliseconds) that the next entry removes.
     pub fn has_expired(&self, now: u64) -> bool {
         self.expiring.first().is_some_and(|(due, _)| *due <= now)

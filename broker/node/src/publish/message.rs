@@ -54,8 +54,8 @@ pub(crate) fn decode(body: &Bytes, qos: QoS, retain: bool, expiry: Option<u32>) 
     Some(Message { topic, payload, qos, retain, properties })
 }
 
-fn decode_publish(body: &Bytes) -> Option<Publish> {
-    let mut bytes = BytesMut::from(&body[..]);
+fn decode_publish(body: &[u8]) -> Option<Publish> {
+    let mut bytes = BytesMut::from(body);
     match Decoder::client(ProtocolVersion::V5, MAX_ENCODED).decode(&mut bytes) {
         Ok(Some(Packet::Publish(publish))) => Some(publish),
         _ => None,
@@ -90,6 +90,24 @@ pub(super) fn split_publisher(mut stored: Bytes) -> (Bytes, Option<Box<str>>) {
     let publisher = stored.split_off(packet_len(&stored));
     let publisher = std::str::from_utf8(&publisher).ok().filter(|publisher| !publisher.is_empty()).map(Box::from);
     (stored, publisher)
+}
+
+/// Returns the body of a QoS 0 frame for a shard: the retained index, if the message has one, follows the packet. A version
+/// that does not know this reads only the packet.
+pub(crate) fn with_retained_index(message: &Publication) -> Bytes {
+    let with = |index: u64| [&message.body[..], &index.to_be_bytes()].concat().into();
+    message.retained_index.map_or_else(|| message.body.clone(), with)
+}
+
+/// Returns the packet and the retained index of a body from [`with_retained_index`].
+pub(crate) fn split_retained_index(body: &[u8]) -> (&[u8], Option<u64>) {
+    let (packet, index) = body.split_at(packet_len(body));
+    (packet, index.try_into().ok().map(u64::from_be_bytes))
+}
+
+/// Returns whether a stored message has no payload. With the retain flag it then deletes the message of its topic.
+pub(super) fn is_empty(body: &[u8]) -> bool {
+    decode_publish(body).is_some_and(|publish| publish.payload.is_empty())
 }
 
 /// Returns the length of the packet with which the bytes begin (MQTT 5, 2.1.4), but not more than there are.
@@ -141,6 +159,16 @@ mod tests {
         let mut expected = message;
         expected.properties.message_expiry_interval = Some(30);
         assert_eq!(back, expected);
+    }
+
+    #[test]
+    fn the_retained_index_follows_the_packet() {
+        let plain = of_broker(text("a"), Bytes::from_static(b"x"));
+        let read = |body| decode(body, QoS::AtMostOnce, true, None).unwrap();
+        let indexed = with_retained_index(&Publication { retained_index: Some(7), ..plain.clone() });
+        assert_eq!(split_retained_index(&indexed), (&plain.body[..], Some(7)));
+        assert_eq!(read(&indexed), read(&plain.body), "as an earlier version reads it");
+        assert_eq!(split_retained_index(&with_retained_index(&plain)), (&plain.body[..], None));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::message::{split_publisher, with_publisher};
+use super::message::{is_empty, split_publisher, with_publisher};
 use super::read_index;
 use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
@@ -178,6 +178,12 @@ impl RetainedMessages {
     pub(crate) fn refresh(&self, found: &Publication) -> Option<Publication> {
         let message = self.replica.state.read().get(&found.topic, found.retained_index?, self.replica.time())?;
         Some(as_publication(&found.topic, message))
+    }
+
+    /// Returns whether a later write has replaced or deleted the message of a live copy. This node must have applied `index`.
+    pub(crate) fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool {
+        let stored = self.replica.state.read().index_of(topic);
+        stored.map_or_else(|| !is_empty(body), |stored| stored > index)
     }
 
     /// Returns a log index that is not below any write which was answered before the call, once it is applied here.

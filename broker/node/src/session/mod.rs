@@ -16,6 +16,7 @@ mod node_session;
 mod publish_queue;
 mod queued;
 mod registry;
+mod retaining;
 mod seen;
 mod shares;
 mod subscribe;

@@ -139,6 +139,7 @@ impl Session for NodeSession {
             };
             let published = match routed {
                 Some(Routed::Pending(pending)) => pending.outcome().await,
+                Some(Routed::Retained(receipts, _retaining)) => receipts.await,
                 Some(Routed::Refused) => Some(Published::QuotaExceeded),
                 Some(Routed::Repeated) => Some(Published::Accepted),
                 None => None,
@@ -287,6 +288,7 @@ impl Session for NodeSession {
         if let SessionState::Transient(session) = &mut *local.state.lock() {
             session.end_requests();
         }
+        self.queue.lock().retaining.has_disconnected = Some(ended.drop_will);
         local.taken.notify_waiters();
         // A session that was taken over or closed by the node has been removed already.
         if !self.context.registry.remove(local) {

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::retaining::{Receipts, Retaining, RetainingGuard};
 use crate::publish::{PendingAck, message};
 
 /// Most bytes of QoS 0 messages of one session that wait behind a retained or QoS 2 message. Further ones are dropped
@@ -36,6 +37,8 @@ pub(super) struct PublishQueue {
     routing: Option<CancellationToken>,
     /// The last SUBSCRIBE; `None` before the first one.
     subscribed: Option<Subscribing>,
+    /// Retained publishes that have left the queue and have no answer.
+    pub(super) retaining: Retaining,
 }
 
 /// A SUBSCRIBE, and all before it, for which later publishes wait.
@@ -83,6 +86,8 @@ pub(super) enum Reservation {
 pub(super) enum Routed {
     /// Routed; waits for the receipts.
     Pending(PendingAck),
+    /// Stored and routed; the next retained publish of its topic waits for the receipts too.
+    Retained(Receipts, RetainingGuard),
     /// The retained group is full.
     Refused,
     /// A QoS 2 packet id that was received before and not released.

@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use super::local::SessionState;
 use super::node_session::NodeSession;
 use super::publish_queue::{QueuedPublish, Reservation, Routed};
+use super::retaining::RetainingGuard;
 use crate::channel::reply;
 use crate::publish::Unrouted;
 
@@ -25,7 +26,7 @@ const MAX_REMEMBERED: u64 = 4096;
 
 /// A publish whose commits are done.
 struct Committed {
-    publish: Result<Publication, Routed>,
+    publish: Result<(Publication, Option<RetainingGuard>), Routed>,
     /// Receives the result.
     routed: oneshot::Sender<Routed>,
 }
@@ -34,8 +35,8 @@ struct Committed {
 type Commits = FuturesOrdered<BoxFuture<'static, Option<Committed>>>;
 
 impl NodeSession {
-    /// Routes the waiting publishes until there are none, the epoch ends, or the connection ends while there is no
-    /// room or no lease.
+    /// Routes the waiting publishes until there are none, the epoch ends, or the connection ends while they wait for
+    /// room, a lease or receipts.
     pub(super) async fn route_queued(self) {
         if self.route_while_leased().await.is_none() {
             // Nothing else tells of their loss: the client sends the others again.
@@ -65,12 +66,9 @@ impl NodeSession {
                         () = self.local.closed() => {}
                     }
                 }
-                if publish.message.retain && self.context.retained.window().is_exceeded() {
-                    // The publishes before it need no room there.
-                    self.route_all(&mut commits).await?;
-                    self.until_room(self.context.retained.window()).await?;
-                }
-                if self.until_leased().await.is_none() {
+                let is_in_turn =
+                    !publish.message.retain || self.until_storable(&publish.message.topic, &mut commits).await?;
+                if !is_in_turn || self.until_leased().await.is_none() {
                     self.queue.lock().put_back(publish);
                     // Those before it may be stored already, and then subscribers have to get them too.
                     self.route_all(&mut commits).await;
@@ -88,6 +86,47 @@ impl NodeSession {
         }
     }
 
+    /// Waits until the receivers have the session's former retained message of the topic, and until the retained group has room.
+    ///
+    /// Returns `false` if the connection breaks while receipts are missing. The client may have published a newer message
+    /// elsewhere by now, and its will is due.
+    async fn until_storable(&self, topic: &str, commits: &mut Commits) -> Option<bool> {
+        // After the end it is stored at once, so that the publishes of the next connection follow it.
+        while self.queue.lock().retaining.is_storing(topic) {
+            tokio::select! {
+                biased;
+                _ = self.until_ended() => break,
+                committed = commits.next() => self.route_committed(committed??).await?,
+            }
+        }
+        let receipts = self.queue.lock().retaining.receipts(topic);
+        let is_in_turn = match receipts {
+            Some(receipts) => tokio::select! {
+                biased;
+                _ = receipts => true,
+                has_disconnected = self.until_ended() => has_disconnected,
+            },
+            None => true,
+        };
+        if is_in_turn && self.context.retained.window().is_exceeded() {
+            // The publishes before it need no room there.
+            self.route_all(commits).await?;
+            self.until_room(self.context.retained.window()).await?;
+        }
+        Some(is_in_turn)
+    }
+
+    /// Waits for the end of the connection, and returns whether that was a normal DISCONNECT.
+    async fn until_ended(&self) -> bool {
+        loop {
+            let taken = self.local.taken.notified();
+            if let Some(has_disconnected) = self.queue.lock().retaining.has_disconnected {
+                return has_disconnected;
+            }
+            taken.await;
+        }
+    }
+
     async fn route_all(&self, commits: &mut Commits) -> Option<()> {
         while let Some(committed) = commits.next().await {
             self.route_committed(committed?).await?;
@@ -98,10 +137,13 @@ impl NodeSession {
     /// Routes a publish and answers its sender.
     async fn route_committed(&self, committed: Committed) -> Option<()> {
         let routed = match committed.publish {
-            Ok(publication) => loop {
+            Ok((publication, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
                 match self.context.router.route(&publication, self.local.epoch) {
-                    Ok(pending) => break Routed::Pending(pending),
+                    Ok(pending) => match retaining {
+                        Some(retaining) => break Routed::Retained(retaining.share(pending), retaining),
+                        None => break Routed::Pending(pending),
+                    },
                     Err(Unrouted::NoLease) => {}
                     Err(Unrouted::NoRoom(window)) => self.until_room(&window).await?,
                 }
@@ -140,6 +182,7 @@ impl NodeSession {
         let store =
             move |publication: &Publication| session.context.retained.store(session.local.epoch, publication, is_empty);
         let local = self.local.clone();
+        let retaining = message.retain.then(|| RetainingGuard::new(&self.queue, &message.topic));
         // With a packet id it is stored only after that turned out to be new.
         let mut stored = (message.retain && reservation.is_none()).then(|| store(&publication));
         Box::pin(async move {
@@ -164,7 +207,7 @@ impl NodeSession {
                     (index, _) => publication.retained_index = Some(index),
                 }
             }
-            Some(Committed { publish: Ok(publication), routed })
+            Some(Committed { publish: Ok((publication, retaining)), routed })
         })
     }
 

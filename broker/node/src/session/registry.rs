@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::local::{LocalSession, SessionState, Surveyed};
 use super::seen::Seen;
 use crate::Observer;
-use crate::publish::message;
+use crate::publish::{RetainedMessages, message};
 use crate::shard::{Acknowledgement, DeliverySink, FromShard, SharedDelivery};
 use crate::transient::Filters;
 
@@ -23,6 +23,8 @@ use crate::transient::Filters;
 pub(crate) struct Registry {
     /// Subscriptions of the transient sessions.
     filters: Arc<Filters>,
+    /// Tells which live copies are outdated.
+    retained: Arc<RetainedMessages>,
     /// Counts dropped messages.
     observer: Arc<dyn Observer>,
     /// Sessions by client id and by connection.
@@ -49,8 +51,13 @@ impl std::fmt::Debug for Registry {
 }
 
 impl Registry {
-    pub(crate) fn new(filters: Arc<Filters>, observer: Arc<dyn Observer>, budget: Budget) -> Arc<Self> {
-        Arc::new(Self { filters, observer, sessions: Mutex::default(), seen: Mutex::default(), budget })
+    pub(crate) fn new(
+        filters: Arc<Filters>,
+        retained: Arc<RetainedMessages>,
+        observer: Arc<dyn Observer>,
+        budget: Budget,
+    ) -> Arc<Self> {
+        Arc::new(Self { filters, retained, observer, sessions: Mutex::default(), seen: Mutex::default(), budget })
     }
 
     /// Registers a session. If two connections have the same client id, the one with the older owner epoch is closed.
@@ -169,21 +176,30 @@ impl Registry {
                     session.note_live_copy(name, index);
                 }
                 if let Some(decoded) = &decoded {
-                    self.deliver_to(&session, decoded.clone(), found);
+                    self.deliver_to(&session, message, decoded.clone(), found);
                 }
             }
         }
         matched
     }
 
-    fn deliver_to(&self, session: &LocalSession, message: Message, matched: Match) {
+    fn deliver_to(&self, session: &LocalSession, published: &Publication, message: Message, matched: Match) {
         let qos = matched.qos.min(message.qos);
         let retain = matched.retain_as_published && message.retain;
         let delivery = Box::new(Delivery::new(Message { qos, retain, ..message }, matched.identifiers));
-        if qos == QoS::AtMostOnce {
-            self.send_qos0(session, delivery);
-        } else {
-            session.queue(delivery);
+        if qos > QoS::AtMostOnce {
+            return session.queue(delivery);
+        }
+        let Some(index) = published.retained_index else { return self.send_qos0(session, delivery) };
+        // Locked until it is sent: a newer retained message is either noted before, or sent behind it.
+        if let SessionState::Transient(transient) = &*session.state.lock() {
+            if transient.has_retained_after(index)
+                && self.retained.is_replaced(&published.topic, index, &published.body)
+            {
+                self.observer.dropped_unrouted();
+            } else {
+                self.send_qos0(session, delivery);
+            }
         }
     }
 }

@@ -200,6 +200,7 @@ impl NodeSession {
                         let delivery = message.and_then(|message| retained_delivery(&message, &request.wanted));
                         if let Some(mut delivery) = delivery {
                             message::charge(&mut delivery.message, &self.context.budget);
+                            session.note_retained(found);
                             self.local.push(session, delivery);
                         }
                         return true;

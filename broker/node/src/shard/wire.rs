@@ -24,7 +24,7 @@ pub(crate) enum ToShard {
     /// deduplicates it.
     Enqueue(Enqueue),
     /// A QoS 0 message, sent once and not logged. Matched against the applied state. `expiry` is in seconds;
-    /// `publisher` is a client id, for No Local. Not answered.
+    /// `publisher` is a client id, for No Local. The body of a retained message ends with its retained index. Not answered.
     Qos0 {
         topic: Box<str>,
         #[serde(with = "covey_types::zero_is_none")]

@@ -36,6 +36,8 @@ pub(crate) struct TransientSession {
     awaiting: BTreeMap<MqttStr, Awaiting>,
     /// Live copies that were delivered meanwhile.
     live: LiveCopies,
+    /// Highest retained index of a retained message that was sent; 0 before the first one.
+    newest_retained: u64,
     /// Number of the last SUBSCRIBE that asked for retained messages.
     last_request: u64,
     /// Requests whose retained messages can be read, by their place in the queue.
@@ -129,6 +131,7 @@ impl TransientSession {
             subscriptions: BTreeMap::new(),
             awaiting: BTreeMap::new(),
             live: LiveCopies::default(),
+            newest_retained: 0,
             last_request: 0,
             requests: BTreeMap::new(),
             is_sending: false,
@@ -237,6 +240,16 @@ impl TransientSession {
             Some(_) if self.queue.has_room() => Admission::Send,
             Some(_) => Admission::Wait,
         }
+    }
+
+    /// Notes a retained message that is sent now.
+    pub(crate) fn note_retained(&mut self, found: &Publication) {
+        self.newest_retained = self.newest_retained.max(found.retained_index.unwrap_or_default());
+    }
+
+    /// Returns whether a retained message was sent, of any topic, that is newer than this retained index.
+    pub(crate) fn has_retained_after(&self, index: u64) -> bool {
+        index < self.newest_retained
     }
 
     /// Ends a request: all its retained messages are sent.

@@ -63,6 +63,11 @@ impl Links {
         self.delays.lock().extend([((one, other), each_way), ((other, one), each_way)]);
     }
 
+    /// Does the same for the calls of one node to the other, and for their answers.
+    pub(crate) fn delay_calls(&self, from: usize, to: usize, each_way: Duration) {
+        self.delays.lock().insert((from, to), each_way);
+    }
+
     /// Ends all cuts, and closes the connections that were cut.
     pub(crate) fn heal(&self) {
         self.cuts.send_modify(BTreeSet::clear);

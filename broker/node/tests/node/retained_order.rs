@@ -4,7 +4,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use covey_mqtt::session::{ConnectRequest, Connected, Message, Published, Session, Subscription};
+use covey_codec::QoS;
+use covey_mqtt::session::{ConnectRequest, Connected, Ended, Message, Published, Session, Subscription};
 use covey_node::NodeSession;
 use covey_types::GroupId;
 use futures::future::join_all;
@@ -73,7 +74,7 @@ async fn subscribe_all(clients: &[Client], wanted: Subscription) {
 async fn next_copy(subscriber: &mut Client, round: u32) -> Message {
     loop {
         let copy = delivery(subscriber).await;
-        subscriber.session.acknowledge(copy.packet_id.unwrap());
+        copy.packet_id.inspect(|packet| subscriber.session.acknowledge(*packet));
         if copy.subscription_identifiers == [round] {
             return copy.message;
         }
@@ -178,10 +179,21 @@ async fn a_replica_that_lags_sends_no_retained_copy_behind_a_newer_live_one() {
     .await;
 }
 
-/// The writer does not wait for its PUBACKs. The live copies are owed to the subscription, so a newer retained copy must not
-/// replace them (docs/design/replication.md#not-yet).
+/// Returns `first` and the copies of this round that follow it, up to the live one of `last`. Demands that none is older than
+/// the one before it.
+async fn copies_up_to(subscriber: &mut Client, round: u32, first: Message, last: u32) -> Vec<Message> {
+    let mut copies = vec![first];
+    while copies.last().is_some_and(|copy| copy.retain || number(copy) != last) {
+        copies.push(next_copy(subscriber, round).await);
+    }
+    let numbers: Vec<u32> = copies.iter().map(number).collect();
+    assert!(numbers.is_sorted(), "{numbers:?}");
+    copies
+}
+
+/// The writer does not wait for its PUBACKs. The live copies are owed to the subscription, so none may be dropped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn live_copies_that_a_retained_one_has_overtaken_all_arrive_in_their_order() {
+async fn a_retained_copy_overtakes_no_older_live_copy_of_a_writer_that_does_not_wait() {
     let (cluster, writer, mut subscribers) = Box::pin(start()).await;
     until_provoked(&cluster, async |round| {
         subscribe_all(&subscribers, Subscription { retain_handling: 2, ..of_round(STATE, round) }).await;
@@ -190,22 +202,122 @@ async fn live_copies_that_a_retained_one_has_overtaken_all_arrive_in_their_order
         let answers = numbers.map(|value| writer.session.publish(retained(STATE, value), None));
         let mut firsts: Vec<Message> = Vec::new();
         let overtaking = async {
-            until("each write has its entry", || applied(&cluster, 0) >= before + 3).await;
+            until("the first write has its entry", || applied(&cluster, 0) > before).await;
+            // A node that does not wait for the receipts stores the other two in this time.
+            timeout(Duration::from_millis(300), until("all are stored", || applied(&cluster, 0) >= before + 3))
+                .await
+                .ok();
             subscribe_all(&subscribers, of_round(STATE, round)).await;
             firsts = join_all(subscribers.iter_mut().map(|subscriber| next_copy(subscriber, round))).await;
         };
         heal_after(&cluster, Box::pin(overtaking)).await;
-        assert_eq!(within("PUBACKs", join_all(answers)).await, [Published::Accepted; 3]);
+        // The last write does not depend on the futures of the others being polled.
         for (subscriber, first) in subscribers.iter_mut().zip(&firsts) {
-            let mut live: Vec<u32> = (!first.retain).then(|| number(first)).into_iter().collect();
-            while live.last() != numbers.last() {
-                let copy = next_copy(subscriber, round).await;
-                live.extend((!copy.retain).then(|| number(&copy)));
-            }
-            assert_eq!(live, numbers);
+            let copies = copies_up_to(subscriber, round, first.clone(), numbers[2]).await;
+            assert_eq!(copies.iter().filter(|copy| !copy.retain).map(number).collect::<Vec<_>>(), numbers);
             unsubscribe(&subscriber.session, STATE).await;
         }
-        firsts.iter().all(|first| first.retain && number(first) == numbers[2])
+        assert_eq!(within("PUBACKs", join_all(answers)).await, [Published::Accepted; 3]);
+        firsts.iter().all(|first| first.retain)
     })
     .await;
+}
+
+/// The second publish waits for receipts of the first one. Stored at the end of its connection, it could replace the will, or a
+/// message that the client has published since.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_publish_that_waits_for_receipts_outlives_a_disconnect_but_not_a_broken_connection() {
+    let (cluster, _, subscribers) = Box::pin(start()).await;
+    subscribe_all(&subscribers, filter("state/+")).await;
+    let mut watcher = cluster.admit(2, request("watcher", 0)).await;
+    subscribe(&watcher.session, of_round("state/+", 1)).await;
+    for (drop_will, expected) in [(false, &[3][..]), (true, &[2, 3])] {
+        place_leaders(&cluster).await;
+        let writer = cluster.admit(2, request("device", 600)).await;
+        cluster.links().cut_calls(2, 1);
+        let _answers = [1, 2].map(|value| writer.session.publish(retained(STATE, value), None));
+        assert_eq!(number(&next_copy(&mut watcher, 1).await), 1);
+        let ended = writer.session.end(Ended { drop_will, expiry: None }).unwrap();
+        cluster.links().heal();
+        within("the end", ended).await;
+        write(&cluster.admit(2, request("next", 0)).await, STATE, 3).await;
+        for value in expected {
+            assert_eq!(number(&next_copy(&mut watcher, 1).await), *value);
+        }
+    }
+}
+
+/// A copy for a subscription at QoS 0 has no receipt, so the PUBACK does not wait for it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_live_copy_at_qos_0_does_not_follow_a_newer_retained_one() {
+    let (cluster, writer, mut subscribers) = Box::pin(start()).await;
+    until_provoked(&cluster, async |round| {
+        let subscribe_all = async |subscribers: &[Client], retain_handling| {
+            let wanted = Subscription { qos: QoS::AtMostOnce, retain_handling, ..of_round(STATE, round) };
+            within("SUBACKs", join_all(subscribers.iter().map(|one| one.session.subscribe(vec![wanted.clone()]))))
+                .await;
+        };
+        subscribe_all(&subscribers, 2).await;
+        cluster.links().delay_calls(2, 1, Duration::from_millis(500));
+        write(&writer, STATE, 3 * round).await;
+        write(&writer, STATE, 3 * round + 1).await;
+        subscribe_all(&subscribers, 0).await;
+        let firsts = join_all(subscribers.iter_mut().map(|subscriber| next_copy(subscriber, round))).await;
+        cluster.links().delay_calls(2, 1, Duration::ZERO);
+        write(&writer, STATE, 3 * round + 2).await;
+        for (subscriber, first) in subscribers.iter_mut().zip(&firsts) {
+            copies_up_to(subscriber, round, first.clone(), 3 * round + 2).await;
+            unsubscribe(&subscriber.session, STATE).await;
+        }
+        firsts.iter().all(|first| first.retain)
+    })
+    .await;
+}
+
+/// The subscriber would keep the older message for good.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_live_copy_at_qos_0_waits_for_the_retained_one_in_the_queue_of_a_durable_session() {
+    let cluster = one_shard::single_node().await;
+    let writer = cluster.admit(0, request("writer", 0)).await;
+    let mut subscriber = cluster.admit(0, ConnectRequest { receive_maximum: 1, ..request("subscriber", 600) }).await;
+    join_all(["state/a", STATE].map(|topic| write(&writer, topic, 0))).await;
+    subscribe(&subscriber.session, of_round("state/+", 1)).await;
+    let first = delivery(&mut subscriber).await;
+    for live in [retained(STATE, 1), message(STATE, "2")] {
+        publish(&writer.session, Message { qos: QoS::AtMostOnce, ..live }).await;
+    }
+    // The leader has handled both when it answers this one.
+    publish(&writer.session, message("state/other", "0")).await;
+    subscriber.session.acknowledge(first.packet_id.unwrap());
+    let mut copies = Vec::new();
+    while copies.len() < 3 {
+        let copy = next_copy(&mut subscriber, 1).await;
+        copies.extend((copy.topic == STATE).then(|| (number(&copy), copy.retain)));
+    }
+    assert_eq!(copies, [(0, true), (1, false), (2, false)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_that_takes_no_retained_messages_gets_its_live_copies_at_the_limits_of_bytes_and_time() {
+    let cluster = one_shard::single_node().await;
+    let writer = cluster.admit(0, request("writer", 0)).await;
+    let mut subscriber = cluster.admit(0, ConnectRequest { receive_maximum: 1, ..request("subscriber", 600) }).await;
+    join_all(["state/a", STATE].map(|topic| write(&writer, topic, 0))).await;
+    subscribe(&subscriber.session, filter("state/+")).await;
+    delivery(&mut subscriber).await;
+    let send = async |payload: &str| {
+        publish(&writer.session, Message { qos: QoS::AtMostOnce, retain: true, ..message(STATE, payload) }).await;
+    };
+    let large = "x".repeat(600 << 10);
+    for payload in [&large, &large, "above the limit"] {
+        send(payload).await;
+    }
+    for length in [large.len(), large.len(), 15] {
+        assert_eq!(
+            timeout(Duration::from_secs(10), delivery(&mut subscriber)).await.unwrap().message.payload.len(),
+            length
+        );
+    }
+    send("late").await;
+    assert_eq!(delivery(&mut subscriber).await.message.payload, "late");
 }

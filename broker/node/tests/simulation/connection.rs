@@ -227,7 +227,7 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
             let wanted =
                 Subscription { filter: text(&filter), qos, no_local, retain_as_published, retain_handling, identifier };
             let suback = |codes: Vec<ReasonCode>| match codes[0] {
-                ReasonCode::GrantedQos1 | ReasonCode::GrantedQos2 => FromNode::Confirmed(filter),
+                ReasonCode::Success | ReasonCode::GrantedQos1 | ReasonCode::GrantedQos2 => FromNode::Confirmed(filter),
                 _ => FromNode::Refused,
             };
             session.subscribe(vec![wanted]).map(suback).boxed()

@@ -96,7 +96,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
 }
 
 /// Asks for a number of nodes and runs until a condition holds, under the other faults of the plan. Those end after [`SCALING`],
-/// since they can hold the operator up for ever. Returns the time at which the last one ends.
+/// since they can hold the operator up indefinitely. Returns the time at which the last one ends.
 fn scale(world: &mut World, size: usize, plan: &Plan, rng: &mut StdRng, holds: impl Fn(&Operator) -> bool) -> Duration {
     world.operator.as_mut().unwrap().set_size(size);
     let is_reached = |world: &World| holds(world.operator.as_ref().unwrap());

@@ -71,6 +71,8 @@ const EXPECTED: &[&str] = &[
     "messages before DISCONNECT",
     "clean starts",
     "deliveries at QoS 0",
+    "retained copies at QoS 0",
+    "live copies behind retained ones",
 ];
 
 /// How often each thing occurred.

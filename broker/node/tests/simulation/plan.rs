@@ -82,15 +82,16 @@ impl Plan {
             faults.extend(vec![Fault::Resize; if is_long { 6 } else { 2 }]);
         }
         // A seed loses at most one disk, so that a majority is always left.
-        let loses_a_disk = seed % 3 == 1 || rolls_a_disk_back(seed);
-        if loses_a_disk && !rolls_a_disk_back(seed) {
+        let rolls_back = rolls_a_disk_back(seed);
+        let loses_a_disk = !rolls_back && seed % 3 == 1;
+        if loses_a_disk {
             faults.push(if seed % 4 == 2 { Fault::FlippedBit } else { Fault::LostDisk });
         }
         faults.shuffle(rng);
         let scaling = resizes.then(|| Scaling {
             leavers: rng.random_range(1..=2),
             // A volume is deleted before its member leaves, so it is a lost disk if the cluster grows in between.
-            deletes_volumes: !loses_a_disk,
+            deletes_volumes: !loses_a_disk && !rolls_back,
             last_size: if seed % 40 == 13 { 5 } else { rng.random_range(3..=4) },
         });
         let schedule = schedule_of(seed);

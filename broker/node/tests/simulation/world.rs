@@ -68,6 +68,9 @@ impl World {
             world.clients.push(Client::new(world.clients.len(), Role::Loner, QoS::AtLeastOnce));
         }
         world.clients.push(Client::new(world.clients.len(), Role::Restarter, QoS::ExactlyOnce));
+        for role in [Role::Display, Role::TransientDisplay] {
+            world.clients.push(Client::new(world.clients.len(), role, QoS::AtMostOnce));
+        }
         world.clients.iter_mut().for_each(|client| client.burst = plan.burst);
         world.pace = Pace::CALM;
         world

@@ -9,6 +9,7 @@ mod never_twice;
 mod one_owner;
 mod order;
 mod retained;
+mod retained_order;
 mod session_kept;
 mod shared;
 mod silent;
@@ -48,6 +49,7 @@ pub fn check(events: &[Event], lease: Duration) -> Report {
         ("one_owner", one_owner::check(events)),
         ("order", order::check(events, &owed)),
         ("retained", retained::check(events, &mut judged)),
+        ("retained_order", retained_order::check(events, &mut judged)),
         ("session_kept", session_kept::check(events, &mut judged)),
         ("shared", shared::check(events, &mut judged)),
         ("silent", silent::check(events, lease)),

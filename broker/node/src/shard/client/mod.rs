@@ -23,6 +23,7 @@ use super::link::{Link, LinkSender};
 use super::members::Members;
 use super::wire::{Acknowledgement, FromShard, HeldSession, SharedDelivery, ToShard};
 use crate::membership::FormatLevel;
+use crate::publish::message::with_retained_index;
 use crate::window::{self, Dropped};
 
 /// Receiver of deliveries and of lost sessions.
@@ -148,7 +149,7 @@ impl ShardClient {
         } else {
             state.send(|| ToShard::Enqueue(enqueue.clone()));
             let message = &enqueue.publication;
-            state.send(|| ToShard::qos0(message, message.body.clone(), Qos0Receivers::SubscribedAtQos0));
+            state.send(|| ToShard::qos0(message, with_retained_index(message), Qos0Receivers::SubscribedAtQos0));
         }
         state.enqueues.insert(number, (enqueue, answer, charge));
         receiver
@@ -198,7 +199,7 @@ impl ShardClient {
     /// # Errors
     /// Returns why it was dropped.
     pub(crate) fn send_qos0(&self, message: &Publication) -> Result<(), Dropped> {
-        let body = window::admit_qos0(&self.qos0_window, message.body.clone(), 1)?;
+        let body = window::admit_qos0(&self.qos0_window, with_retained_index(message), 1)?;
         let mut state = self.state.lock();
         state.send(|| ToShard::qos0(message, body, Qos0Receivers::All));
         state.link.as_ref().map(drop).ok_or(Dropped::Unreachable)

@@ -111,6 +111,7 @@ impl Leader {
                     Effect::Lost { id, client, owner, holder } => {
                         term.deliveries.close(id, &client, owner);
                         term.readings.close(&client, owner);
+                        term.held.close(id, owner);
                         let links =
                             term.links.iter().filter(|(_, state)| state.node == Some((holder.node, holder.epoch)));
                         output

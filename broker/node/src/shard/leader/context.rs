@@ -20,6 +20,8 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn meta_applied(&self) -> u64;
     /// Reads the next slice of retained messages; the second value is the reading of the rest, `None` if that was all.
     fn read_retained(&self, reading: Reading) -> BoxFuture<'static, (Vec<Publication>, Option<Reading>)>;
+    /// Returns whether a later write has replaced or deleted the retained message of a live copy. This node must have applied `index`.
+    fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool;
     /// Publishes a will, retrying; returns when every shard and peer that it matched has answered. Receivers deduplicate
     /// by `key`. `routed` is dropped once the will is stored and on its way to them, or discarded.
     fn publish_will(&self, key: Box<str>, will: Will, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()>;
@@ -27,7 +29,7 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>>;
     /// Returns whether a further durable session may be opened for a user who has this many in the shard.
     fn has_room_for_session(&self, of_user: usize) -> bool;
-    /// Counts a QoS 0 message that was dropped because the link to its receiver lags.
+    /// Counts a QoS 0 message that was dropped because a link or its receiver lags.
     fn on_overrun(&self);
     /// Counts messages that full inboxes did not take.
     fn on_missed(&self, count: u64);

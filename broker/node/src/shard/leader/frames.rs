@@ -1,19 +1,18 @@
-//! Handles the frames that nodes send to a shard's leader: queues operations for the next entry, and delivers QoS 0 at once.
-
-use std::mem::take;
+//! Handles the frames that nodes send to a shard's leader: queues operations for the next entry, and passes QoS 0 on.
 
 use covey_codec::topic::{is_shared, split_shared};
 use covey_core::shard::{Claim, End, Enqueue, Operation, Publication, Qos0Receivers, Session, WantRetained};
-use covey_types::{NodeEpoch, NodeId, OwnerEpoch};
+use covey_types::{NodeEpoch, NodeId};
 
 use super::batch::Waiter;
+use super::qos0::Qos0;
 use super::routes::Waiting;
 use super::timers::due_operation;
 use super::{Leader, Term, drop_link, flush_acknowledgements, note_acknowledged, send, send_all};
 use crate::membership::FormatLevel;
+use crate::publish::message::split_retained_index;
 use crate::shard::link::LinkId;
 use crate::shard::wire::{Acknowledgement, FromShard, HeldSession, ToShard};
-use crate::window::{forward_qos0, frames_for};
 
 impl Leader {
     pub(super) fn on_frame(&self, term: &mut Term, link: LinkId, frame: ToShard) {
@@ -31,14 +30,15 @@ impl Leader {
             ToShard::Call { id, operation } => on_call(term, link, id, operation),
             ToShard::Enqueue(enqueue) => on_enqueue(term, link, enqueue),
             ToShard::Publish(enqueue) => {
-                let Publication { topic, publisher, retain, expiry, body, .. } = &enqueue.publication;
+                let Publication { ref topic, ref publisher, retain, retained_index, expiry, ref body, .. } =
+                    enqueue.publication;
                 let (publisher, receivers) = (publisher.as_deref(), Qos0Receivers::SubscribedAtQos0);
-                self.on_qos0(term, &Qos0 { topic, publisher, retain: *retain, receivers, expiry: *expiry, body });
+                self.on_qos0(term, &Qos0 { topic, publisher, retain, retained_index, receivers, expiry, body });
                 on_enqueue(term, link, enqueue);
             }
             ToShard::Qos0 { topic, publisher, retain, receivers, expiry, body } => {
-                let publisher = publisher.as_deref();
-                self.on_qos0(term, &Qos0 { topic: &topic, publisher, retain, receivers, expiry, body: &body });
+                let (publisher, (body, retained_index)) = (publisher.as_deref(), split_retained_index(&body));
+                self.on_qos0(term, &Qos0 { topic: &topic, publisher, retain, retained_index, receivers, expiry, body });
             }
             ToShard::Acknowledge { client, owner, sequences } => {
                 self.on_acknowledge(term, Acknowledgement { client, owner, sequences });
@@ -48,43 +48,6 @@ impl Leader {
                 term.shares.close(&share, &client, owner, &self.replica.state.lock());
             }
         }
-    }
-
-    /// Delivers a message to sessions that match at QoS 0, and to one member of each share that does, from the applied
-    /// state.
-    fn on_qos0(&self, term: &mut Term, message: &Qos0<'_>) {
-        let mut receivers = self.qos0_receivers(term, message);
-        receivers.sort_by_key(|receiver| receiver.link);
-        for of_link in receivers.chunk_by_mut(|one, other| one.link == other.link) {
-            let Some(link) = of_link.first().and_then(|receiver| term.links.get(&receiver.link)) else { continue };
-            let frames = of_link.iter().map(|receiver| frames_for(&receiver.identifiers)).sum();
-            let Ok(body) = forward_qos0(&link.qos0_window, message.body, frames) else {
-                (0..of_link.len()).for_each(|_| self.context.on_overrun());
-                continue;
-            };
-            for Receiver { link, client, owner, retain_as_published, identifiers } in of_link {
-                let (client, owner, identifiers) = (take(client), *owner, take(identifiers));
-                let (retain, expiry) = (message.retain && *retain_as_published, message.expiry);
-                send(term, *link, FromShard::Qos0 { client, owner, retain, identifiers, expiry, body: body.clone() });
-            }
-        }
-    }
-
-    fn qos0_receivers(&self, term: &mut Term, message: &Qos0<'_>) -> Vec<Receiver> {
-        let (state, mut receivers) = (self.replica.state.lock(), Vec::new());
-        let visit = |id, retain_as_published, identifiers: &[u32]| {
-            if let Some(share) = state.share(id) {
-                let Some((link, client, owner, options)) = term.shares.next_taker(id, share) else { return };
-                let (client, identifiers) = (Box::from(&*client), options.identifier.into_iter().collect());
-                let retain_as_published = options.retain_as_published;
-                receivers.push(Receiver { link, client, owner, retain_as_published, identifiers });
-            } else if let (Some((link, owner)), Some(session)) = (term.deliveries.link_of(id), state.session(id)) {
-                let (client, identifiers) = (session.profile.client.clone(), identifiers.to_vec());
-                receivers.push(Receiver { link, client, owner, retain_as_published, identifiers });
-            }
-        };
-        state.qos0_matches(message.topic, message.publisher, message.receivers, visit);
-        receivers
     }
 
     /// Queues a claim, or refuses it if there is no room for its session or its will.
@@ -164,25 +127,6 @@ impl Leader {
         note_acknowledged(term);
         send_all(term, output);
     }
-}
-
-/// Fields of [`ToShard::Qos0`].
-struct Qos0<'a> {
-    topic: &'a str,
-    publisher: Option<&'a str>,
-    retain: bool,
-    receivers: Qos0Receivers,
-    expiry: Option<u32>,
-    body: &'a [u8],
-}
-
-/// A connection that gets a message at QoS 0.
-struct Receiver {
-    link: LinkId,
-    client: Box<str>,
-    owner: OwnerEpoch,
-    retain_as_published: bool,
-    identifiers: Vec<u32>,
 }
 
 /// Makes a link the only one of its node and epoch, and answers `Attach`. Returns `false` if the link is closed.

@@ -10,6 +10,7 @@ mod delivery;
 mod expiry;
 mod frames;
 mod memory;
+mod qos0;
 mod retained;
 mod routes;
 mod sent;
@@ -39,6 +40,7 @@ use bodies::item;
 use delivery::{Deliveries, Output};
 use expiry::Expiry;
 use memory::Limits;
+use qos0::HeldCopies;
 use retained::Readings;
 use routes::Routes;
 use sent::Sent;
@@ -122,6 +124,8 @@ struct Term {
     routes: Routes,
     /// Reading of retained messages for new subscriptions.
     readings: Readings,
+    /// QoS 0 messages that wait behind retained messages.
+    held: HeldCopies,
     /// Wills that are being published.
     wills: Wills,
     /// When the first of the collected acknowledgements arrived; `None` if there are none.
@@ -243,7 +247,8 @@ impl Leader {
             0 => {}
             count => self.context.on_expired(count),
         }
-        if term.resume_at.is_none() && (term.deliveries.has_postponed() || term.shares.has_postponed()) {
+        let has_postponed = term.deliveries.has_postponed() || term.shares.has_postponed() || !term.held.is_empty();
+        if term.resume_at.is_none() && has_postponed {
             term.resume_at = Some(tokio::time::Instant::now() + RESUME_DELAY);
         }
         let is_due = |since: tokio::time::Instant| since.elapsed() >= ACK_COALESCE_DELAY;
@@ -261,6 +266,7 @@ impl Leader {
         let output = term.deliveries.resume(&self.replica.state.lock(), &term.bodies);
         note_acknowledged(term);
         send_all(term, output);
+        self.release_copies(term);
     }
 
     /// Handles queued input, up to 1024 items, so that the batch grows with the load.
@@ -320,6 +326,7 @@ impl Leader {
             audit: Audit::new(),
             routes: Routes::new(self.shard, leadership.term, self.order, self.context.clone()),
             readings: Readings::default(),
+            held: HeldCopies::new(),
             wills: Wills::default(),
             acknowledged_since: None,
             resume_at: None,

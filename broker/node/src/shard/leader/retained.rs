@@ -194,6 +194,14 @@ impl Readings {
         }
     }
 
+    /// Returns whether retained messages are being read or committed for the client. A reading that begins later finds no message
+    /// that is older than a live copy which arrives now.
+    pub(super) fn is_reading(&self, client: &str) -> bool {
+        self.readers.get(client).is_some_and(|reader| {
+            reader.proposed.messages > 0 || reader.wanted.values().any(|wanted| wanted.reading.is_some())
+        })
+    }
+
     /// Ends all readings of a connection that has lost its session.
     pub(super) fn close(&mut self, client: &str, owner: OwnerEpoch) {
         self.have_unsubscribed.remove(&owner);
@@ -238,8 +246,9 @@ impl Leader {
         let Some(reader) = term.readings.readers.get_mut(&rest.client).filter(|_| !rest.ended.is_cancelled()) else {
             return;
         };
-        let size = self.replica.state.lock().session_of(&rest.client).map(|(_, one)| reader.fitting(one, &messages));
-        let Some(size) = size else { return };
+        let found =
+            self.replica.state.lock().session_of(&rest.client).map(|(id, one)| (id, reader.fitting(one, &messages)));
+        let Some((id, size)) = found else { return };
         let mut last = false;
         if size.messages < messages.len() {
             let next_bytes = messages.drain(size.messages..).next().map_or(0, |next| next.queued_bytes());
@@ -257,6 +266,7 @@ impl Leader {
         }
         reader.proposed.messages += size.messages;
         reader.proposed.bytes += size.bytes;
+        (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_overrun());
         let (client, owner, filter) = (rest.client.clone(), rest.owner, rest.filter.clone());
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
         term.batch.push(operation, Waiter::Retained(Box::new(rest), size));

@@ -51,6 +51,10 @@ pub(crate) enum Role {
     Subscriber,
     /// The same with a transient session.
     Visitor,
+    /// Subscribes at QoS 0 to the retained topics of publishers, and leaves them again.
+    Display,
+    /// The same with a transient session.
+    TransientDisplay,
     /// Is a member of [`SHARES`], and takes some time before it acknowledges a message.
     Worker,
     /// The same with a transient session.
@@ -247,6 +251,9 @@ impl Client {
         match self.role {
             Role::Publisher if pace.once_in(50) => self.publish_burst(),
             Role::Subscriber | Role::Visitor if may_request && pace.once_in(60) => self.toggle(any_topic()),
+            Role::Display | Role::TransientDisplay if may_request && pace.once_in(60) => {
+                self.toggle(format!("{}/0", rand::random_range(0..PUBLISHERS)));
+            }
             Role::Worker if may_request && pace.once_in(200) => self.toggle(SHARES[1].into()),
             Role::Worker if may_request => self.subscribe(SHARES[0]),
             Role::TransientWorker if may_request && pace.once_in(100) => {
@@ -272,7 +279,13 @@ impl Client {
     fn is_durable(&self) -> bool {
         matches!(
             self.role,
-            Role::Publisher | Role::Subscriber | Role::Worker | Role::Watcher | Role::Loner | Role::Restarter
+            Role::Publisher
+                | Role::Subscriber
+                | Role::Display
+                | Role::Worker
+                | Role::Watcher
+                | Role::Loner
+                | Role::Restarter
         )
     }
 
@@ -320,7 +333,10 @@ impl Client {
     /// Subscribes to a filter, or unsubscribes if it has it.
     fn toggle(&mut self, filter: String) {
         let subscribe = !self.filters.contains(&filter);
-        record(Event::Requested { session: self.session.unwrap(), filter: filter.clone(), subscribe });
+        // A subscription at QoS 0 is owed nothing.
+        if self.qos > QoS::AtMostOnce {
+            record(Event::Requested { session: self.session.unwrap(), filter: filter.clone(), subscribe });
+        }
         self.request = Some(filter.clone());
         self.send(if subscribe { ToNode::Subscribe(filter, self.qos) } else { ToNode::Unsubscribe(filter) });
     }
@@ -398,6 +414,14 @@ impl Client {
     }
 
     fn on_publish(&mut self, received: Received) {
+        // Other subscribers get such a copy too, if it was sent before the route of their shard rose from QoS 0.
+        if received.qos == QoS::AtMostOnce && received.topic.ends_with("/0") {
+            // A retained copy has a place in the window until the connection has written it.
+            if received.packet != 0 {
+                self.send(ToNode::Done(received.packet));
+            }
+            return record(Event::Displayed { connection: self.connection.as_ref().unwrap().id, received });
+        }
         if received.qos == QoS::AtMostOnce {
             let Received { message, topic, .. } = received;
             return record(Event::DeliveredAtQos0 { session: self.session.unwrap(), message, topic });

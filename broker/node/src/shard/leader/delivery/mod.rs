@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
-use covey_core::shard::{SessionId, ShardState};
+use covey_core::shard::{Session, SessionId, ShardState};
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 
@@ -47,6 +47,10 @@ struct Outgoing {
     read_window: Budget,
     /// Whether it is among those that wait until a message can be read.
     is_postponed: bool,
+    /// Sequence number up to which the inbox was searched for messages with the retain flag.
+    searched: InboxSeq,
+    /// Sequence number behind the last one that was found.
+    end_of_retained: InboxSeq,
 }
 
 /// Deliveries of all sessions in one term.
@@ -120,6 +124,8 @@ impl Deliveries {
                     inherited: 0,
                     read_window: self.read_windows.entry(link).or_insert_with(window).clone(),
                     is_postponed: false,
+                    searched: session.inbox.head(),
+                    end_of_retained: session.inbox.head(),
                 },
             );
         }
@@ -208,6 +214,25 @@ impl Deliveries {
     /// Returns the link and the owner epoch to which deliveries of the session go; `None` if no holder is attached.
     pub(super) fn link_of(&self, id: SessionId) -> Option<(LinkId, OwnerEpoch)> {
         self.sessions.get(&id).map(|outgoing| (outgoing.link, outgoing.owner))
+    }
+
+    /// Returns a sequence number from which on the inbox has no unsent message with the retain flag; `None` if no holder is
+    /// attached. Each message is looked at once.
+    pub(super) fn end_of_retained(&mut self, id: SessionId, session: &Session) -> Option<InboxSeq> {
+        let outgoing = self.sessions.get_mut(&id)?;
+        let unseen = session.inbox.from(outgoing.searched.max(outgoing.next));
+        if let Some((last, _)) = unseen.filter(|(_, slot)| slot.retain).last() {
+            outgoing.end_of_retained = last.next();
+        }
+        outgoing.searched = session.inbox.next();
+        Some(outgoing.end_of_retained)
+    }
+
+    /// Returns whether no message of the inbox below `end` is still to be sent to the holder.
+    pub(super) fn has_sent(&self, id: SessionId, session: &Session, end: InboxSeq) -> bool {
+        // Messages also leave the inbox unsent, if a former connection has acknowledged them or they have expired.
+        let first_unsent = self.sessions.get(&id).and_then(|outgoing| session.inbox.from(outgoing.next).next());
+        first_unsent.is_none_or(|(sequence, _)| sequence >= end)
     }
 
     /// Returns the deliveries that the window allows now.

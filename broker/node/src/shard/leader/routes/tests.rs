@@ -70,6 +70,10 @@ impl LeaderContext for Fake {
         Box::pin(std::future::pending())
     }
 
+    fn is_replaced(&self, _: &str, _: u64, _: &[u8]) -> bool {
+        false
+    }
+
     fn publish_will(&self, _key: Box<str>, _will: Will, _routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }

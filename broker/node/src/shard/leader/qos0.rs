@@ -1,0 +1,271 @@
+//! QoS 0 messages for the sessions and shares of a shard. They enter no log, and so they overtake the inbox, where the retained
+//! messages of a new subscription wait (docs/adr/0034-retained-order.md).
+//!
+//! Invariants: the live copy of a retained message is held while retained messages are on their way to the session, and all later
+//! QoS 0 messages of that session are held behind it. A live copy that would follow a newer retained message is dropped.
+//! Holding loses no message: at a limit of bytes or time the held ones are sent, and may then overtake retained messages.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::mem::take;
+use std::time::Duration;
+
+use covey_core::shard::{Publication, Qos0Receivers, Session, SessionId};
+use covey_mqtt::budget::{Budget, Charge};
+use covey_types::{InboxSeq, OwnerEpoch};
+use tokio::time::Instant;
+
+use super::{Leader, Term, send};
+use crate::shard::link::LinkId;
+use crate::shard::wire::FromShard;
+use crate::window::{forward_qos0, frames_for, window};
+
+/// Bytes of the held messages of one session from which on no further one is held.
+const MAX_HELD_BYTES: usize = 1 << 20;
+/// Most sessions with held messages. The leader looks at each of them every few milliseconds.
+const MAX_HELD_SESSIONS: usize = 1024;
+/// Longest time that a message is held. It exceeds the time after which a leader gives up on an entry.
+const MAX_HELD_TIME: Duration = Duration::from_secs(15);
+
+/// A message that is delivered at QoS 0.
+pub(super) struct Qos0<'a> {
+    pub(super) topic: &'a str,
+    pub(super) publisher: Option<&'a str>,
+    pub(super) retain: bool,
+    /// `None` without the retain flag, and from a node of an earlier version.
+    pub(super) retained_index: Option<u64>,
+    pub(super) receivers: Qos0Receivers,
+    pub(super) expiry: Option<u32>,
+    pub(super) body: &'a [u8],
+}
+
+/// A connection that gets a message at QoS 0.
+#[derive(Clone)]
+struct Receiver {
+    link: LinkId,
+    /// `None` for a member of a share, which gets no retained messages.
+    session: Option<SessionId>,
+    client: Box<str>,
+    owner: OwnerEpoch,
+    retain_as_published: bool,
+    identifiers: Vec<u32>,
+}
+
+/// Order of QoS 0 messages and retained messages in one term.
+pub(super) struct HeldCopies {
+    /// Sessions with held messages.
+    sessions: HashMap<SessionId, Held>,
+    /// By session: its connection, and the highest retained index of a retained message that was proposed for that.
+    newest_retained: HashMap<SessionId, (OwnerEpoch, u64)>,
+    /// Counts the held messages of all sessions.
+    window: Budget,
+}
+
+/// The held messages of one connection.
+struct Held {
+    owner: OwnerEpoch,
+    /// Oldest first.
+    copies: VecDeque<HeldCopy>,
+    /// Counts their bytes.
+    window: Budget,
+}
+
+struct HeldCopy {
+    receiver: Receiver,
+    topic: Box<str>,
+    retain: bool,
+    retained_index: Option<u64>,
+    expiry: Option<u32>,
+    body: Box<[u8]>,
+    /// Sequence number up to which the inbox has to be sent first; `None` while retained messages are being read.
+    behind: Option<InboxSeq>,
+    since: Instant,
+    /// In the windows of the session and of the shard.
+    _charges: [Charge; 2],
+}
+
+impl HeldCopies {
+    pub(super) fn new() -> Self {
+        Self { sessions: HashMap::new(), newest_retained: HashMap::new(), window: window() }
+    }
+
+    /// Returns whether no message waits for [`Leader::release_copies`].
+    pub(super) fn is_empty(&self) -> bool {
+        self.sessions.is_empty()
+    }
+
+    /// Notes retained messages that are proposed for a session, and drops the held copies that they replace. Returns their number.
+    pub(super) fn note_retained(&mut self, id: SessionId, owner: OwnerEpoch, messages: &[Publication]) -> usize {
+        let Some(newest) = messages.iter().filter_map(|message| message.retained_index).max() else { return 0 };
+        let known = self.newest_retained.entry(id).or_insert((owner, newest));
+        *known = (owner, newest).max(*known);
+        let Some(held) = self.sessions.get_mut(&id) else { return 0 };
+        let indexes: BTreeMap<_, _> = messages.iter().map(|message| (&message.topic, message.retained_index)).collect();
+        let before = held.copies.len();
+        held.copies
+            .retain(|copy| copy.retained_index.is_none() || indexes.get(&copy.topic) <= Some(&copy.retained_index));
+        before - held.copies.len()
+    }
+
+    /// Forgets a connection that has ended or lost its session.
+    pub(super) fn close(&mut self, id: SessionId, owner: OwnerEpoch) {
+        if self.sessions.get(&id).is_some_and(|held| held.owner <= owner) {
+            self.sessions.remove(&id);
+        }
+        if self.newest_retained.get(&id).is_some_and(|(known, _)| *known <= owner) {
+            self.newest_retained.remove(&id);
+        }
+    }
+
+    fn has_room(&self, id: SessionId) -> bool {
+        let has_place = self.sessions.len() < MAX_HELD_SESSIONS;
+        !self.window.is_exceeded() && self.sessions.get(&id).map_or(has_place, |held| !held.window.is_exceeded())
+    }
+
+    fn hold(&mut self, id: SessionId, receiver: Receiver, message: &Qos0<'_>, behind: Option<InboxSeq>) {
+        let new = || Held { owner: receiver.owner, copies: VecDeque::new(), window: Budget::new(MAX_HELD_BYTES) };
+        let held = self.sessions.entry(id).or_insert_with(new);
+        let &Qos0 { topic, retain, retained_index, expiry, body, .. } = message;
+        let names = topic.len() + receiver.client.len() + size_of_val(receiver.identifiers.as_slice());
+        let bytes = size_of::<HeldCopy>() + names + body.len();
+        held.copies.push_back(HeldCopy {
+            receiver,
+            topic: topic.into(),
+            retain,
+            retained_index,
+            expiry,
+            body: body.into(),
+            behind,
+            since: Instant::now(),
+            _charges: [held.window.charge(bytes), self.window.charge(bytes)],
+        });
+    }
+}
+
+impl Held {
+    /// Takes the messages that may be sent now.
+    fn release(&mut self, term: &mut Term, id: SessionId, session: &Session) -> Vec<HeldCopy> {
+        if self.copies.front().is_some_and(|copy| copy.behind.is_none())
+            && let Some(end) = end_of_retained(term, id, session)
+        {
+            for copy in &mut self.copies {
+                copy.behind.get_or_insert(end);
+            }
+        }
+        let waits = |copy: &HeldCopy| {
+            !copy.behind.is_some_and(|end| term.deliveries.has_sent(id, session, end))
+                && copy.since.elapsed() < MAX_HELD_TIME
+        };
+        let count = self.copies.iter().position(waits).unwrap_or(self.copies.len());
+        self.copies.drain(..count).collect()
+    }
+}
+
+impl Leader {
+    /// Delivers a message to sessions that match at QoS 0, and to one member of each share that does, from the applied
+    /// state.
+    pub(super) fn on_qos0(&self, term: &mut Term, message: &Qos0<'_>) {
+        let mut receivers = self.qos0_receivers(term, message);
+        if message.retain || !term.held.is_empty() {
+            receivers.retain(|receiver| self.may_send_now(term, receiver, message));
+        }
+        receivers.sort_by_key(|receiver| receiver.link);
+        for of_link in receivers.chunk_by_mut(|one, other| one.link == other.link) {
+            self.send_qos0(term, of_link, message.retain, message.expiry, message.body);
+        }
+    }
+
+    /// Sends a message to receivers on one link, if that has room.
+    fn send_qos0(&self, term: &mut Term, receivers: &mut [Receiver], retain: bool, expiry: Option<u32>, body: &[u8]) {
+        let Some(link) = receivers.first().and_then(|receiver| term.links.get(&receiver.link)) else { return };
+        let frames = receivers.iter().map(|receiver| frames_for(&receiver.identifiers)).sum();
+        let Ok(body) = forward_qos0(&link.qos0_window, body, frames) else {
+            return receivers.iter().for_each(|_| self.context.on_overrun());
+        };
+        for Receiver { link, client, owner, retain_as_published, identifiers, .. } in receivers {
+            let (client, owner, identifiers) = (take(client), *owner, take(identifiers));
+            let retain = retain && *retain_as_published;
+            send(term, *link, FromShard::Qos0 { client, owner, retain, identifiers, expiry, body: body.clone() });
+        }
+    }
+
+    fn qos0_receivers(&self, term: &mut Term, message: &Qos0<'_>) -> Vec<Receiver> {
+        let (state, mut receivers) = (self.replica.state.lock(), Vec::new());
+        let visit = |id, retain_as_published, identifiers: &[u32]| {
+            if let Some(share) = state.share(id) {
+                let Some((link, client, owner, options)) = term.shares.next_taker(id, share) else { return };
+                let (client, identifiers) = (Box::from(&*client), options.identifier.into_iter().collect());
+                let retain_as_published = options.retain_as_published;
+                receivers.push(Receiver { link, session: None, client, owner, retain_as_published, identifiers });
+            } else if let (Some((link, owner)), Some(session)) = (term.deliveries.link_of(id), state.session(id)) {
+                let (client, identifiers) = (session.profile.client.clone(), identifiers.to_vec());
+                receivers.push(Receiver { link, session: Some(id), client, owner, retain_as_published, identifiers });
+            }
+        };
+        state.qos0_matches(message.topic, message.publisher, message.receivers, visit);
+        receivers
+    }
+
+    /// Returns `false` if the message is held for this receiver, or dropped.
+    fn may_send_now(&self, term: &mut Term, receiver: &Receiver, message: &Qos0<'_>) -> bool {
+        let Some(id) = receiver.session else { return true };
+        let is_late = |index: &u64| term.held.newest_retained.get(&id).is_some_and(|(_, newest)| index < newest);
+        let late = message.retained_index.filter(is_late);
+        if late.is_some_and(|index| self.context.is_replaced(message.topic, index, message.body)) {
+            self.context.on_overrun();
+            return false;
+        }
+        let is_behind_others = term.held.sessions.contains_key(&id);
+        if !message.retain && !is_behind_others {
+            return true;
+        }
+        if !term.held.has_room(id) {
+            let held = term.held.sessions.remove(&id);
+            self.send_held(term, held.into_iter().flat_map(|held| held.copies));
+            return true;
+        }
+        let state = self.replica.state.lock();
+        let Some(session) = state.session(id) else { return true };
+        let behind = end_of_retained(term, id, session);
+        if !is_behind_others && behind.is_some_and(|end| term.deliveries.has_sent(id, session, end)) {
+            return true;
+        }
+        term.held.hold(id, receiver.clone(), message, behind);
+        false
+    }
+
+    /// Sends the held messages whose retained messages are sent.
+    pub(super) fn release_copies(&self, term: &mut Term) {
+        let (mut sessions, mut released) = (take(&mut term.held.sessions), Vec::new());
+        {
+            let state = self.replica.state.lock();
+            sessions.retain(|id, held| {
+                let Some(session) = state.session(*id) else { return false };
+                released.extend(held.release(term, *id, session));
+                !held.copies.is_empty()
+            });
+        }
+        term.held.sessions = sessions;
+        self.send_held(term, released);
+    }
+
+    /// Like other QoS 0 messages, those whose link has ended are lost.
+    fn send_held(&self, term: &mut Term, copies: impl IntoIterator<Item = HeldCopy>) {
+        for copy in copies {
+            let waited = u32::try_from(copy.since.elapsed().as_secs()).unwrap_or(u32::MAX);
+            let expiry = copy.expiry.map(|seconds| seconds.saturating_sub(waited));
+            if waited > 0 && expiry == Some(0) {
+                self.context.on_expired(1);
+            } else {
+                self.send_qos0(term, &mut [copy.receiver], copy.retain, expiry, &copy.body);
+            }
+        }
+    }
+}
+
+/// Returns the sequence number behind the last retained message of the inbox; `None` while more are being read or committed.
+fn end_of_retained(term: &mut Term, id: SessionId, session: &Session) -> Option<InboxSeq> {
+    if term.readings.is_reading(&session.profile.client) {
+        return None;
+    }
+    term.deliveries.end_of_retained(id, session)
+}
