@@ -1,5 +1,6 @@
 //! A client's connection: a task in the node's process that stands in for `covey-mqtt` and calls the `Sessions` trait.
 
+use std::collections::BTreeSet;
 use std::iter;
 use std::time::Duration;
 
@@ -92,6 +93,10 @@ impl Connection {
     }
 }
 
+/// Unacknowledged deliveries above which a node may close a worker: its limit of 256, less the window of a share. Each SUBSCRIBE
+/// brings a new window, so a slow worker that often joins again gets there.
+const HOARDED: usize = 256 - 32;
+
 /// Answers that leave in the order of their requests.
 type Answers = FuturesOrdered<BoxFuture<'static, FromNode>>;
 
@@ -120,12 +125,12 @@ async fn serve(
     };
     answer(FromNode::Connack { present: session_present, filters: filters.iter().map(ToString::to_string).collect() });
     let (mut publishes, mut others) = (Answers::new(), Answers::new());
-    let mut drop_will = false;
+    let (mut drop_will, mut unacknowledged) = (false, BTreeSet::new());
     while !drop_will {
         tokio::select! {
             // Deliveries first: an answer then shows that the client has what the node had for it before the request.
             biased;
-            event = events.recv() => match event.and_then(packet_of) {
+            event = events.recv() => match event.and_then(|event| packet_of(event, &mut unacknowledged)) {
                 Some(packet) => drop(out.send(packet)),
                 None => break,
             },
@@ -137,6 +142,9 @@ async fn serve(
                 // A broker handles the packets of one read together, so it never polls the answers to those before a DISCONNECT.
                 for packet in iter::once(first).chain(iter::from_fn(|| packets.try_recv().ok())) {
                     drop_will = matches!(packet, ToNode::Disconnect);
+                    if let ToNode::Done(id) = &packet {
+                        unacknowledged.remove(id);
+                    }
                     let answers = if matches!(packet, ToNode::Publish(..)) { &mut publishes } else { &mut others };
                     answers.extend(handle(&session, packet));
                 }
@@ -181,8 +189,11 @@ async fn say_goodbye(
     }
 }
 
-/// Returns `None` if the event ends the connection.
-fn packet_of(event: session::Event) -> Option<FromNode> {
+/// Returns `None` if the event ends the connection. `unacknowledged` has the packet ids of its deliveries.
+fn packet_of(event: session::Event, unacknowledged: &mut BTreeSet<u16>) -> Option<FromNode> {
+    if let session::Event::Deliver(delivery) = &event {
+        unacknowledged.extend(delivery.packet_id.map(PacketId::get));
+    }
     match event {
         session::Event::Deliver(delivery) => Some(FromNode::Publish(Received {
             message: str::from_utf8(&delivery.message.payload).unwrap().parse().unwrap(),
@@ -198,6 +209,7 @@ fn packet_of(event: session::Event) -> Option<FromNode> {
             count(match reason {
                 Close::TakenOver => "takeovers",
                 Close::Fenced => "fenced connections",
+                Close::QueueFull if unacknowledged.len() > HOARDED => "workers that held too many messages",
                 other => panic!("a connection was closed: {other:?}"),
             });
             None
