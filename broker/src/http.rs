@@ -1,8 +1,6 @@
 //! The plain HTTP port: `/metrics` for Prometheus, `/livez` and `/readyz` for the kubelet.
 
-use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
@@ -15,28 +13,13 @@ use tokio_util::sync::CancellationToken;
 use crate::metrics::{self, Metrics};
 use crate::readiness::Readiness;
 
-/// Time for responses in progress after shutdown began.
-const GRACE: Duration = Duration::from_secs(1);
-
 /// Serves the HTTP port until shutdown.
-///
-/// # Errors
-/// Fails if the listener fails.
-pub async fn serve(
-    listener: TcpListener,
-    metrics: Arc<Metrics>,
-    readiness: Readiness,
-    shutdown: CancellationToken,
-) -> io::Result<()> {
+pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>, readiness: Readiness, shutdown: CancellationToken) {
     let router = Router::new()
         .route("/metrics", get(show_metrics).with_state(metrics))
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(show_readiness).with_state(readiness));
-    let serving = axum::serve(listener, router).with_graceful_shutdown(shutdown.clone().cancelled_owned());
-    tokio::select! {
-        result = serving => result,
-        () = async { shutdown.cancelled().await; tokio::time::sleep(GRACE).await } => Ok(()),
-    }
+    covey_contract::http::serve(listener, router, shutdown).await;
 }
 
 async fn show_metrics(State(metrics): State<Arc<Metrics>>) -> Response {

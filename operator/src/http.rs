@@ -43,7 +43,7 @@ struct Shared {
 /// Serves HTTP on `address` until `shutdown` is cancelled.
 ///
 /// # Errors
-/// If the address cannot be bound, or accepting connections fails.
+/// If the address cannot be bound.
 pub async fn serve(
     address: SocketAddr,
     metrics: Metrics,
@@ -56,8 +56,8 @@ pub async fn serve(
         .route("/healthz", get(|State(shared): State<Shared>| async move { health(&shared.liveness, Instant::now()) }))
         .route("/readyz", get(ready))
         .with_state(Shared { metrics, readiness, liveness });
-    let listener = listen(address)?;
-    axum::serve(listener, app).with_graceful_shutdown(shutdown.cancelled_owned()).await
+    covey_contract::http::serve(listen(address)?, app, shutdown).await;
+    Ok(())
 }
 
 async fn render(State(shared): State<Shared>) -> impl IntoResponse {

@@ -37,10 +37,14 @@ async fn fetch(host: &str, port: u16, path: &str) -> Result<Vec<u8>, Error> {
     body(&answer).ok_or(Error::Answer)
 }
 
+/// Returns `None` unless the status is 200 and the body has the length that its header names, if it names one.
 fn body(answer: &[u8]) -> Option<Vec<u8>> {
     let status = answer.get(9..12)?;
     let end = answer.windows(4).position(|window| window == b"\r\n\r\n")?;
-    (answer.starts_with(b"HTTP/1.") && status == b"200").then(|| answer.get(end + 4..).unwrap_or_default().to_vec())
+    let (head, body) = (String::from_utf8_lossy(answer.get(..end)?).to_ascii_lowercase(), answer.get(end + 4..)?);
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
+    let is_whole = length.is_none_or(|length| length.trim().parse() == Ok(body.len()));
+    (answer.starts_with(b"HTTP/1.") && status == b"200" && is_whole).then(|| body.to_vec())
 }
 
 #[cfg(test)]
@@ -54,5 +58,12 @@ mod tests {
         for bad in [&b"HTTP/1.0 503 no\r\n\r\nx"[..], b"HTTP/1.0 200 OK\r\n", b"", b"SSH-2.0-x 200 \r\n\r\n"] {
             assert_eq!(body(bad), None);
         }
+    }
+
+    #[test]
+    fn a_page_that_is_cut_off_has_no_body() {
+        let answer = b"HTTP/1.0 200 OK\r\nContent-Length: 5\r\n\r\nx 12\n";
+        assert_eq!(body(answer), Some(b"x 12\n".to_vec()));
+        assert_eq!(body(&answer[..answer.len() - 2]), None);
     }
 }

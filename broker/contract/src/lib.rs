@@ -5,9 +5,11 @@ pub mod access;
 pub mod address;
 pub mod bans;
 pub mod config;
+pub mod http;
 pub mod listen;
 pub mod logging;
 pub mod names;
+pub mod strangers;
 pub mod tls;
 
 /// gRPC types and stubs of package `covey.v1`, generated from `proto/` by

@@ -9,12 +9,13 @@ use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use covey_contract::proto::HelloRequest;
+use covey_contract::strangers::{MAX_STRANGERS, Strangers};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -33,8 +34,6 @@ use super::tls::Tls;
 const PENDING_RESETS: usize = 4096;
 /// TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Concurrent handshakes. Further connections wait in the listener's queue.
-const HANDSHAKES: usize = 64;
 /// Pause after a failed accept, for example for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Time for requests in progress after shutdown began. Streams do not end by themselves.
@@ -107,7 +106,7 @@ pub fn serve(
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
     Box::pin(async move {
-        let (sender, incoming) = mpsc::channel(HANDSHAKES);
+        let (sender, incoming) = mpsc::channel(MAX_STRANGERS);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(accept(listener, tls, role, sender)));
         serve_streams(incoming, role, routes, shutdown).await
     })
@@ -129,8 +128,8 @@ pub fn serve_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
             Role::Broker => Routes::from(routes.into_axum_router().layer(middleware::from_fn(require_hello))),
             Role::Operator => routes,
         };
-        let incoming = ReceiverStream::new(incoming)
-            .map(|(io, address)| io::Result::Ok(Stream { io, held: Caller::new(address) }));
+        let incoming =
+            ReceiverStream::new(incoming).map(|(io, address)| io::Result::Ok(Stream { io, held: Caller::new(address) }));
         let serving = Server::builder()
             // Peers are trusted. A busy node cancels many calls at once, and the connection must survive that.
             .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS))
@@ -161,9 +160,8 @@ async fn require_hello(request: Request, next: Next) -> Response {
 
 /// Accepts connections and sends them to the server after their handshake.
 async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sender<(TlsStream<TcpStream>, SocketAddr)>) {
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES));
+    let mut handshakes = Strangers::default();
     loop {
-        let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
         let (socket, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -175,7 +173,7 @@ async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sende
         // An IPv4 address in its usual form, although the socket takes both families.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let (tls, sender) = (tls.clone(), sender.clone());
-        tokio::spawn(async move {
+        let greeting = async move {
             match timeout(HANDSHAKE_TIMEOUT, handshake(socket, &tls, role)).await {
                 Ok(Ok(io)) => {
                     // Fails only if the server has stopped.
@@ -184,8 +182,8 @@ async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sende
                 Ok(Err(error)) => warn!(%address, %error, ?role, "connection refused"),
                 Err(_) => debug!(%address, "tls handshake timed out"),
             }
-            drop(permit);
-        });
+        };
+        handshakes.spawn(address.ip(), greeting).await;
     }
 }
 

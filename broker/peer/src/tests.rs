@@ -260,6 +260,14 @@ async fn a_stranger_is_refused_by_the_server_alone() {
 }
 
 #[tokio::test]
+async fn silent_sockets_keep_no_peer_out() {
+    let tls = Authority::new().broker(UID);
+    let server = start_broker(&tls).await;
+    let _silent = futures::future::try_join_all((0..100).map(|_| TcpStream::connect(server.address))).await.unwrap();
+    assert!(pool(&tls, &server).channel(None, FIRST, Purpose::Data).await.is_ok());
+}
+
+#[tokio::test]
 async fn another_cluster_of_the_same_ca_is_refused_by_both_sides() {
     let ca = Authority::new();
     let (one, two) = (ca.broker("u-1"), ca.broker("u-2"));

@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode
 use bytes::Bytes;
 use covey_contract::names;
 use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector, HttpsConnectorBuilder};
+use hyper_timeout::TimeoutConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -90,7 +91,7 @@ struct Files {
 struct Way {
     uri: Uri,
     headers: HeaderMap,
-    client: Client<HttpsConnector<HttpConnector>, Body>,
+    client: Client<TimeoutConnector<HttpsConnector<HttpConnector>>, Body>,
 }
 
 impl Files {
@@ -166,6 +167,9 @@ impl Way {
         };
         let tls = builder.with_no_client_auth();
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
+        // A request that gets another connection first leaves its own attempt behind, where `ANSWER` does not end it.
+        let mut connector = TimeoutConnector::new(connector);
+        connector.set_connect_timeout(Some(2 * ANSWER));
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_max_idle_per_host(AT_A_TIME)
@@ -220,6 +224,16 @@ fn causes(error: &(dyn StdError + 'static)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_to_connect_ends_by_itself_if_the_handshake_stalls() {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let authority = rcgen::generate_simple_self_signed([]).unwrap().cert.pem().into_bytes();
+        let files = Files { authority, ..Files::read(Path::new("absent")) };
+        let way = Way::new(&format!("https://{}/", silent.local_addr().unwrap()), &files).unwrap();
+        let request = Request::get(way.uri.clone()).body(Body::empty()).unwrap();
+        assert!(matches!(timeout(10 * ANSWER, way.answer(request)).await, Ok(Err(Error::Connection(_)))));
+    }
 
     #[test]
     fn headers_are_read_from_lines_and_a_bad_one_is_named_by_its_number() {

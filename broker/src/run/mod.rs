@@ -117,7 +117,7 @@ impl Process {
     /// Returns the error of `node`.
     async fn open<T>(&self, http: TcpListener, node: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let serving = http::serve(http, self.metrics.clone(), self.readiness.clone(), self.stop.clone());
-        self.spawn("HTTP port", complain("HTTP", serving));
+        self.spawn("HTTP port", serving);
         let node = node.await?;
         self.readiness.set(Check::Disk, true);
         // A node whose certificate cannot be loaded does not open.

@@ -20,6 +20,8 @@ const NAMED: u32 = 10;
 const RELOADS: u32 = 8;
 /// Connections for probes and metrics, beyond those of clients.
 const RESERVE: u64 = 32;
+/// Most connections of one address to the port of probes and metrics.
+const RESERVE_OF_ONE: u64 = 8;
 
 /// Where HAProxy runs, and where its files are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,7 +106,7 @@ impl ProxySite {
             "
 frontend {name}
   bind {bind}
-  tcp-request connection track-sc0 int(0) table {PROXY_METRICS}
+  tcp-request connection track-sc0 ipv6(::) table {PROXY_METRICS}
   tcp-request connection reject if {{ sc0_conn_cur gt {most} }}
 {trusted}{client_id}  default_backend {name}
 "
@@ -240,8 +242,12 @@ fn metrics(place: ProxyPlace, listeners: &[Listener]) -> String {
 frontend {PROXY_METRICS}
   mode http
   bind {bind}
-  # Counts the clients of all listeners. At maxconn probes would get no answer, and the pod would be restarted.
-  stick-table type integer size 1 store conn_cur
+  # Counts the clients of all listeners under ::, and those of this port by address. At maxconn probes would get no answer, and
+  # the pod would be restarted.
+  stick-table type ipv6 size 1k expire 1m store conn_cur
+  tcp-request connection track-sc0 src
+  tcp-request connection reject if {{ sc0_conn_cur gt {RESERVE_OF_ONE} }}
+  timeout http-request 5s
   timeout client 10s
   monitor-uri /readyz
 {fails}  http-request return status 200 if {{ path /livez }}

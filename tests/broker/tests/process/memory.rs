@@ -6,13 +6,14 @@ use anyhow::{Context as _, bail};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use covey_codec::packet::{Connect, Publish};
 use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode, encode};
+use covey_operator::scrape;
 use covey_tests::client::{Client, Options};
 use covey_tests::local::{Local, binary, free_port};
 use covey_tests::{Result, wait};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::{folder, manifest};
+use super::{Folder, folder, manifest};
 
 const V5: ProtocolVersion = ProtocolVersion::V5;
 /// Growth in bytes that a broker is allowed: the budget of unfinished CONNECTs is 16 MiB, and the allocator keeps freed
@@ -90,16 +91,40 @@ async fn clients_that_are_not_admitted_cannot_fill_the_memory() -> Result<()> {
     local.stop().await
 }
 
+async fn with_400_descriptors(folder: &Folder) -> Result<Local> {
+    let mut limited = tokio::process::Command::new("prlimit");
+    limited.arg("--nofile=200:400").arg(binary()?);
+    Local::start_by(limited, &manifest(folder, 1)?, &folder.path().join("data"), free_port()?).await
+}
+
+fn open_descriptors(local: &Local) -> Result<usize> {
+    Ok(std::fs::read_dir(format!("/proc/{}/fd", local.pid(0)?))?.count())
+}
+
 #[tokio::test]
 async fn clients_get_the_file_descriptors_up_to_the_hard_limit_except_a_reserve() -> Result<()> {
-    let (folder, mut limited) = (folder().await?, tokio::process::Command::new("prlimit"));
-    limited.arg("--nofile=200:400").arg(binary()?);
-    let local = Local::start_by(limited, &manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
+    let folder = folder().await?;
+    let local = with_400_descriptors(&folder).await?;
     let mut kept = sockets(&local.address(0), 400, b"").await?;
     let last = tokio::time::timeout(STEP, kept.last_mut().context("no socket")?.read_u8()).await;
     assert!(matches!(last, Ok(Err(_))), "the last socket is not closed: {last:?}");
-    let open = std::fs::read_dir(format!("/proc/{}/fd", local.pid(0)?))?.count();
+    let open = open_descriptors(&local)?;
     assert!((330..370).contains(&open), "{open} descriptors are open");
+    drop(kept);
+    local.stop().await
+}
+
+#[tokio::test]
+async fn idle_sockets_on_the_http_port_take_few_file_descriptors_and_fail_no_probe() -> Result<()> {
+    let folder = folder().await?;
+    let local = with_400_descriptors(&folder).await?;
+    let (port, before) = (local.http_port(0)?, open_descriptors(&local)?);
+    let kept = sockets(&format!("127.0.0.1:{port}"), 400, b"GET /metr").await?;
+    // The broker accepts this connection after all the others.
+    let probe = scrape::get("127.0.0.1", port, "/livez", 5 * STEP).await;
+    let open = open_descriptors(&local)?;
+    assert!(open < before + 100, "{open} descriptors are open, {before} were before");
+    assert_eq!(probe?, b"ok\n");
     drop(kept);
     local.stop().await
 }

@@ -11,11 +11,11 @@ use covey_operator::scrape;
 use covey_tests::client::{Client, Options};
 use covey_tests::local::Local;
 use covey_tests::{Result, wait};
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-use tokio::net::TcpStream;
 use tokio::time::sleep;
 
+use super::machine::INHERITED_DESCRIPTORS;
 use super::watch::Watch;
 
 /// Sessions whose queues grow together: more than 10,000 messages when they are nearly full.
@@ -225,7 +225,8 @@ pub(super) async fn by_faults(tester: &Tester<'_>, watch: &Watch) -> Result<()> 
         tester.subscribe(number % 3, &format!("wide-{number}"), "t/wide").await?;
     }
     let faults = async {
-        until_firing(watch, descriptors, few_descriptors(local)).await?;
+        limit_descriptors(local, Some(INHERITED_DESCRIPTORS * 6 / 5))?;
+        until_firing(watch, descriptors, pending()).await?;
         limit_descriptors(local, None)?;
         let hangs = local.pause(2)?;
         until_firing(watch, hung, pending()).await?;
@@ -342,18 +343,6 @@ async fn all_ready(local: &Local) -> Option<()> {
     Some(())
 }
 
-/// Leaves broker 2 hardly more file descriptors than it uses.
-async fn few_descriptors(local: &Local) -> Result<()> {
-    // These make the unused sixth large enough for the files that checkpoints open.
-    let port = local.http_port(2)?;
-    let _idle = try_join_all((0..100).map(|_| TcpStream::connect((Ipv4Addr::LOCALHOST, port)))).await?;
-    loop {
-        let open = std::fs::read_dir(format!("/proc/{}/fd", local.pid(2)?))?.count();
-        limit_descriptors(local, Some(open as u64 * 6 / 5))?;
-        sleep(Duration::from_millis(100)).await;
-    }
-}
-
 /// Sets the number of file descriptors that broker 2 may open. `None` removes the limit.
 fn limit_descriptors(local: &Local, count: Option<u64>) -> Result<()> {
     let most = getrlimit(Resource::Nofile).maximum;
@@ -377,9 +366,10 @@ async fn short_hangs(local: &Local) -> Result<()> {
 async fn kills(local: &Local) -> Result<()> {
     let port = local.http_port(1)?;
     loop {
+        // Two scrapes see each process. Meanwhile the listener subscribes, so that the kill drops messages.
+        sleep(Duration::from_millis(2200)).await;
         wait::until("the broker runs", Duration::from_secs(30), async || local.kill_running(1).ok()).await?;
         let answers = async || scrape::get("127.0.0.1", port, "/metrics", Duration::from_secs(1)).await.ok();
         wait::until("the broker runs again", Duration::from_secs(30), answers).await?;
-        sleep(Duration::from_millis(1200)).await;
     }
 }

@@ -23,16 +23,22 @@ use super::watch::Watch;
 use super::{BY_MACHINE, CLUSTER};
 use crate::tls_secret;
 
-/// Mounts a volume for each broker in the data directory `$1`, and the folder `$2` as the control group. Runs the other
-/// arguments as a command.
-const MOUNT: &str = r#"
-data=$1 group=$2
-shift 2
+/// File descriptors that each broker inherits. A limit that is a fifth higher raises the alert, and still leaves the broker
+/// hundreds for its files: without a free one it would end.
+pub(super) const INHERITED_DESCRIPTORS: u64 = 2000;
+
+/// Mounts a volume for each broker in the data directory `$1`, and the folder `$2` as the control group. Opens `$3` file
+/// descriptors. Runs the other arguments as a command.
+const PREPARE: &str = r#"
+data=$1 group=$2 descriptors=$3
+shift 3
 for broker in prod-0 prod-1 prod-2; do
   mkdir -p "$data/default/prod/$broker/data"
   mount -t tmpfs -o size=512m,mode=700 volume "$data/default/prod/$broker/data"
 done
 mount --bind "$group" /sys/fs/cgroup
+ulimit -Sn hard
+for _ in $(seq "$descriptors"); do exec {unused}</dev/null; done
 exec "$@"
 "#;
 
@@ -65,8 +71,8 @@ impl Machine {
     /// Starts the cluster.
     pub(super) async fn start(&self, data: &Path) -> Result<Local> {
         let mut command = Command::new("unshare");
-        command.args(["--user", "--map-root-user", "--mount", "sh", "-euc", MOUNT, "sh"]);
-        command.arg(data).arg(&self.group).arg(binary()?);
+        command.args(["--user", "--map-root-user", "--mount", "bash", "-euc", PREPARE, "bash"]);
+        command.arg(data).arg(&self.group).arg(INHERITED_DESCRIPTORS.to_string()).arg(binary()?);
         Local::start_by(command, &self.manifest, data, free_ports(2)?).await
     }
 

@@ -15,7 +15,7 @@ use covey_tests::{Result, wait};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
 
@@ -257,4 +257,21 @@ async fn a_full_haproxy_answers_probes_and_closes_silent_sockets() -> Result<()>
     }
     all_are_served(&mut [idle]).await?;
     Client::admitted(&pod.address, &direct).await.map(drop)
+}
+
+#[tokio::test]
+async fn idle_sockets_on_the_http_port_of_haproxy_keep_neither_probes_nor_clients_out() -> Result<()> {
+    let folder = folder().await?;
+    // No timeout makes room while the test runs.
+    let bounds = [("maxconn 32800", "maxconn 42"), ("http-request 5s", "http-request 1h"), ("client 10s", "client 1h")];
+    let pod = Pod::start(folder.path(), &bounds).await?;
+    let mut idle = vec![];
+    for _ in 0..45 {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(([127, 0, 0, 2], 0).into())?;
+        // The reset of one that is too many can come before the connection is reported.
+        idle.extend(timeout(SOON, socket.connect(([127, 0, 0, 1], pod.http).into())).await?);
+    }
+    scrape::get("127.0.0.1", pod.http, "/livez", SOON).await?;
+    pod.connect("late").await.map(drop)
 }
