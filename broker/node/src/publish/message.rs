@@ -105,9 +105,10 @@ pub(crate) fn split_retained_index(body: &[u8]) -> (&[u8], Option<u64>) {
     (packet, index.try_into().ok().map(u64::from_be_bytes))
 }
 
-/// Returns whether a stored message has no payload. With the retain flag it then deletes the message of its topic.
-pub(super) fn is_empty(body: &[u8]) -> bool {
-    decode_publish(body).is_some_and(|publish| publish.payload.is_empty())
+/// Returns whether a stored message has no payload. With the retain flag it then deletes the message of its topic. Returns
+/// `None` for a body that [`encode`] did not write.
+pub(super) fn is_empty(body: &[u8]) -> Option<bool> {
+    decode_publish(body).map(|publish| publish.payload.is_empty())
 }
 
 /// Returns the length of the packet with which the bytes begin (MQTT 5, 2.1.4), but not more than there are.

@@ -183,7 +183,7 @@ impl RetainedMessages {
     /// Returns whether a later write has replaced or deleted the message of a live copy. This node must have applied `index`.
     pub(crate) fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool {
         let stored = self.replica.state.read().index_of(topic);
-        stored.map_or_else(|| !is_empty(body), |stored| stored > index)
+        stored.map_or_else(|| is_empty(body) != Some(true), |stored| stored > index)
     }
 
     /// Returns a log index that is not below any write which was answered before the call, once it is applied here.

@@ -105,11 +105,9 @@ impl WillPublisher {
 
     /// Stores the will if it is retained, and routes it. Returns `None` if the lease was lost.
     async fn route(&self, key: &str, will: &Will, epoch: NodeEpoch) -> Option<PendingAck> {
-        // The decoded message must not live across an await. It is a copy that no limit counts, up to 13 times as large as the
+        // A decoded message must not live across an await. It is a copy that no limit counts, up to 13 times as large as the
         // body if that has many user properties, and all wills of a dead node wait here at once.
-        let is_empty =
-            message::decode(&will.body, will.qos, will.retain, None).map(|message| message.payload.is_empty());
-        let Some(is_empty) = is_empty else {
+        let Some(is_empty) = message::is_empty(&will.body) else {
             return Some(PendingAck::default());
         };
         let mut publication = Publication {

@@ -101,10 +101,18 @@ impl NodeSession {
         }
         let receipts = self.queue.lock().retaining.receipts(topic);
         let is_in_turn = match receipts {
-            Some(receipts) => tokio::select! {
-                biased;
-                _ = receipts => true,
-                has_disconnected = self.until_ended() => has_disconnected,
+            Some(mut receipts) => loop {
+                tokio::select! {
+                    biased;
+                    _ = &mut receipts => break true,
+                    has_disconnected = self.until_ended() => break has_disconnected,
+                    // The publishes between the two do not wait for these receipts.
+                    Some(committed) = commits.next() => self.route_committed(committed?).await?,
+                }
+                // Routing can wait for the lease. Receipts that have come since do not show that they came before the end.
+                if self.queue.lock().retaining.has_disconnected == Some(false) {
+                    break false;
+                }
             },
             None => true,
         };

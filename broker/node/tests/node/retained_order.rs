@@ -8,6 +8,7 @@ use covey_codec::QoS;
 use covey_mqtt::session::{ConnectRequest, Connected, Ended, Message, Published, Session, Subscription};
 use covey_node::NodeSession;
 use covey_types::GroupId;
+use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -247,6 +248,29 @@ async fn a_retained_publish_that_waits_for_receipts_outlives_a_disconnect_but_no
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_publish_that_waits_for_receipts_holds_up_no_earlier_publish() {
+    let (cluster, writer, subscribers) = Box::pin(start()).await;
+    subscribe_all(&subscribers, filter(STATE)).await;
+    let mut watcher = cluster.admit(2, request("watcher", 0)).await;
+    until_provoked(&cluster, async |round| {
+        subscribe(&watcher.session, Subscription { retain_handling: 2, ..of_round("other", round) }).await;
+        cluster.links().cut_calls(2, 1);
+        let publishes = [retained(STATE, 1), retained("other", round), retained(STATE, 3)];
+        let [mut first, second, third] = publishes.map(|message| Box::pin(writer.session.publish(message, None)));
+        let mut is_before_receipts = false;
+        let watching = async {
+            assert_eq!(number(&next_copy(&mut watcher, round).await), round);
+            is_before_receipts = (&mut first).now_or_never().is_none();
+        };
+        let is_in_time = timeout(Duration::from_secs(2), Box::pin(watching)).await.is_ok();
+        cluster.links().heal();
+        within("PUBACKs", join_all([second, third])).await;
+        is_in_time && is_before_receipts
+    })
+    .await;
+}
+
 /// A copy for a subscription at QoS 0 has no receipt, so the PUBACK does not wait for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_live_copy_at_qos_0_does_not_follow_a_newer_retained_one() {
@@ -274,14 +298,21 @@ async fn a_late_live_copy_at_qos_0_does_not_follow_a_newer_retained_one() {
     .await;
 }
 
+/// Returns a single node, a writer, and a durable subscriber that gets the retained message of [`STATE`] only after it has
+/// acknowledged another one.
+async fn two_retained_for_a_window_of_one() -> (TestCluster, Client, Client) {
+    let cluster = one_shard::single_node().await;
+    let writer = cluster.admit(0, request("writer", 0)).await;
+    let subscriber = cluster.admit(0, ConnectRequest { receive_maximum: 1, ..request("subscriber", 600) }).await;
+    join_all(["state/a", STATE].map(|topic| write(&writer, topic, 0))).await;
+    subscribe(&subscriber.session, of_round("state/+", 1)).await;
+    (cluster, writer, subscriber)
+}
+
 /// The subscriber would keep the older message for good.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_live_copy_at_qos_0_waits_for_the_retained_one_in_the_queue_of_a_durable_session() {
-    let cluster = one_shard::single_node().await;
-    let writer = cluster.admit(0, request("writer", 0)).await;
-    let mut subscriber = cluster.admit(0, ConnectRequest { receive_maximum: 1, ..request("subscriber", 600) }).await;
-    join_all(["state/a", STATE].map(|topic| write(&writer, topic, 0))).await;
-    subscribe(&subscriber.session, of_round("state/+", 1)).await;
+    let (_cluster, writer, mut subscriber) = Box::pin(two_retained_for_a_window_of_one()).await;
     let first = delivery(&mut subscriber).await;
     for live in [retained(STATE, 1), message(STATE, "2")] {
         publish(&writer.session, Message { qos: QoS::AtMostOnce, ..live }).await;
@@ -299,16 +330,12 @@ async fn a_live_copy_at_qos_0_waits_for_the_retained_one_in_the_queue_of_a_durab
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_takes_no_retained_messages_gets_its_live_copies_at_the_limits_of_bytes_and_time() {
-    let cluster = one_shard::single_node().await;
-    let writer = cluster.admit(0, request("writer", 0)).await;
-    let mut subscriber = cluster.admit(0, ConnectRequest { receive_maximum: 1, ..request("subscriber", 600) }).await;
-    join_all(["state/a", STATE].map(|topic| write(&writer, topic, 0))).await;
-    subscribe(&subscriber.session, filter("state/+")).await;
+    let (_cluster, writer, mut subscriber) = Box::pin(two_retained_for_a_window_of_one()).await;
     delivery(&mut subscriber).await;
     let send = async |payload: &str| {
         publish(&writer.session, Message { qos: QoS::AtMostOnce, retain: true, ..message(STATE, payload) }).await;
     };
-    let large = "x".repeat(600 << 10);
+    let large = "x".repeat(150 << 10);
     for payload in [&large, &large, "above the limit"] {
         send(payload).await;
     }

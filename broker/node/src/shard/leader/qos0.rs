@@ -3,7 +3,7 @@
 //!
 //! Invariants: the live copy of a retained message is held while retained messages are on their way to the session, and all later
 //! QoS 0 messages of that session are held behind it. A live copy that would follow a newer retained message is dropped.
-//! Holding loses no message: at a limit of bytes or time the held ones are sent, and may then overtake retained messages.
+//! At a limit of bytes or time the held ones are sent. They may then overtake retained messages, or exceed what their link takes.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::mem::take;
@@ -19,8 +19,9 @@ use crate::shard::link::LinkId;
 use crate::shard::wire::FromShard;
 use crate::window::{forward_qos0, frames_for, window};
 
-/// Bytes of the held messages of one session from which on no further one is held.
-const MAX_HELD_BYTES: usize = 1 << 20;
+/// Bytes of the held messages of one session from which on no further one is held. They are released at once, so they must fit into the
+/// 1,000 messages and the 1 MiB that a connection takes, even with two more packets of the default size.
+const MAX_HELD_BYTES: usize = 192 << 10;
 /// Most sessions with held messages. The leader looks at each of them every few milliseconds.
 const MAX_HELD_SESSIONS: usize = 1024;
 /// Longest time that a message is held. It exceeds the time after which a leader gives up on an entry.
@@ -156,7 +157,16 @@ impl Held {
                 && copy.since.elapsed() < MAX_HELD_TIME
         };
         let count = self.copies.iter().position(waits).unwrap_or(self.copies.len());
-        self.copies.drain(..count).collect()
+        self.take_oldest(count)
+    }
+
+    fn take_oldest(&mut self, count: usize) -> Vec<HeldCopy> {
+        let taken = self.copies.drain(..count).collect();
+        // No budget counts empty places, and one message is enough to keep the queue.
+        if self.copies.capacity() > 4 * self.copies.len() {
+            self.copies.shrink_to(2 * self.copies.len());
+        }
+        taken
     }
 }
 
@@ -268,4 +278,23 @@ fn end_of_retained(term: &mut Term, id: SessionId, session: &Session) -> Option<
         return None;
     }
     term.deliveries.end_of_retained(id, session)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_that_was_long_keeps_no_memory_for_that() {
+        let (mut held, id, owner) = (HeldCopies::new(), 1, OwnerEpoch::FIRST);
+        let (session, client, identifiers) = (Some(id), "c".into(), Vec::new());
+        let receiver = Receiver { link: 1, session, client, owner, retain_as_published: false, identifiers };
+        let (receivers, body) = (Qos0Receivers::SubscribedAtQos0, &[]);
+        let message =
+            Qos0 { topic: "t", publisher: None, retain: false, retained_index: None, receivers, expiry: None, body };
+        (0..4000).for_each(|_| held.hold(id, receiver.clone(), &message, None));
+        let queue = held.sessions.get_mut(&id).unwrap();
+        assert_eq!(queue.take_oldest(3999).len(), 3999);
+        assert!((1..=4).contains(&queue.copies.capacity()), "{}", queue.copies.capacity());
+    }
 }

@@ -79,6 +79,8 @@ struct Reader {
     wanted: HashMap<Box<str>, Wanted>,
     /// Readings that wait for room in the inbox, by filter, each with the bytes of its next message.
     parked: BTreeMap<Box<str>, (Rest, u64)>,
+    /// Each subscription whose reading has begun has a clone.
+    begun: Arc<()>,
     /// Each reading that was woken has a clone.
     woken: Arc<()>,
     /// Whether there are too many live copies to wait for room. What does not fit is then missed.
@@ -93,8 +95,8 @@ struct Wanted {
     passes: u16,
     /// Id of the call with the last of them. Its node sends it again on a new link.
     call: u64,
-    /// Dropping it ends the reading; `None` until the route is confirmed.
-    reading: Option<DropGuard>,
+    /// Dropping it ends the reading, and takes it from [`Reader::begun`]; `None` until the route is confirmed.
+    reading: Option<(DropGuard, Arc<()>)>,
 }
 
 impl Reader {
@@ -163,8 +165,8 @@ impl Readings {
     /// Returns the reader of a connection, which replaces that of an earlier one; `None` if a later one has the session.
     fn reader(&mut self, client: &str, owner: OwnerEpoch) -> Option<&mut Reader> {
         let new = || {
-            let (wanted, parked, woken, is_hurried, proposed) = Default::default();
-            Reader { owner, wanted, parked, woken, is_hurried, proposed }
+            let (wanted, parked, begun, woken, is_hurried, proposed) = Default::default();
+            Reader { owner, wanted, parked, begun, woken, is_hurried, proposed }
         };
         let reader = self.readers.entry(client.into()).or_insert_with(new);
         if reader.owner < owner {
@@ -197,9 +199,9 @@ impl Readings {
     /// Returns whether retained messages are being read or committed for the client. A reading that begins later finds no message
     /// that is older than a live copy which arrives now.
     pub(super) fn is_reading(&self, client: &str) -> bool {
-        self.readers.get(client).is_some_and(|reader| {
-            reader.proposed.messages > 0 || reader.wanted.values().any(|wanted| wanted.reading.is_some())
-        })
+        self.readers
+            .get(client)
+            .is_some_and(|reader| reader.proposed.messages > 0 || Arc::strong_count(&reader.begun) > 1)
     }
 
     /// Ends all readings of a connection that has lost its session.
@@ -227,7 +229,7 @@ impl Leader {
             return;
         }
         let ended = CancellationToken::new();
-        wanted.reading = Some(ended.clone().drop_guard());
+        wanted.reading = Some((ended.clone().drop_guard(), reader.begun.clone()));
         let mut reading = Reading::new(parsed, &client, no_local);
         // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
         if let Some(last) = last.filter(|_| wanted.passes == 0) {
@@ -323,8 +325,10 @@ mod tests {
     async fn a_search_ends_with_its_reading() {
         let (mut readings, owner, filter) = (Readings::default(), OwnerEpoch::FIRST, Box::<str>::from("+/nothing"));
         let ended = CancellationToken::new();
-        let wanted = Wanted { passes: 1, call: 1, reading: Some(ended.clone().drop_guard()) };
-        readings.reader("c", owner).unwrap().wanted.insert(filter.clone(), wanted);
+        let reader = readings.reader("c", owner).unwrap();
+        let wanted = Wanted { passes: 1, call: 1, reading: Some((ended.clone().drop_guard(), reader.begun.clone())) };
+        reader.wanted.insert(filter.clone(), wanted);
+        assert!(readings.is_reading("c"));
         let reading = Reading::new(filter.parse().unwrap(), "c", false);
         readings.read(
             Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading, woken: None },
