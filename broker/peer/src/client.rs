@@ -126,7 +126,7 @@ struct Connector<S> {
     over: CancellationToken,
 }
 
-impl<S: 'static> Service<Uri> for Connector<S> {
+impl<S: AsyncRead + AsyncWrite + Send + 'static> Service<Uri> for Connector<S> {
     type Response = TokioIo<Stream<S, DropGuard>>;
     type Error = ConnectError;
     type Future = Opening<Self::Response>;
@@ -144,7 +144,7 @@ impl<S: 'static> Service<Uri> for Connector<S> {
                 return Err(ConnectError::Over);
             };
             let io = opening.await?;
-            Ok(TokioIo::new(Stream { io, held: over.drop_guard() }))
+            Ok(TokioIo::new(Stream::new(io, over.drop_guard())))
         })
     }
 }

@@ -129,7 +129,7 @@ pub fn serve_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
             Role::Operator => routes,
         };
         let incoming =
-            ReceiverStream::new(incoming).map(|(io, address)| io::Result::Ok(Stream { io, held: Caller::new(address) }));
+            ReceiverStream::new(incoming).map(|(io, address)| io::Result::Ok(Stream::new(io, Caller::new(address))));
         let serving = Server::builder()
             // Peers are trusted. A busy node cancels many calls at once, and the connection must survive that.
             .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS))

@@ -155,7 +155,7 @@ impl RaftLogStorage<Types> for LogStore {
         let done = Box::new(move |result: Result<(), segment::Error>| {
             callback.io_completed(result.map_err(io::Error::other));
         });
-        self.log.submit(vec![record], done);
+        self.log.submit_from_task(vec![record], done);
         Ok(())
     }
 

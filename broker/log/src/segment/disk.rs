@@ -34,11 +34,13 @@ pub trait Disk: Debug + Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// An open file that is only appended to.
+/// An open file in which each append continues the one before.
 pub trait DiskFile: Debug + Send {
     /// Appends all bytes.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
-    /// Makes all appended bytes and the length durable.
+    /// Writes this many zeros behind the appended bytes. The next appends overwrite them. After an error some may be written.
+    fn zero_ahead(&mut self, bytes: u64) -> io::Result<()>;
+    /// Makes all written bytes and the length durable.
     fn sync(&mut self) -> io::Result<()>;
 }
 
@@ -108,6 +110,12 @@ struct OsFile(File);
 impl DiskFile for OsFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.write_all(bytes)
+    }
+
+    // Not fallocate: the first write into each of its blocks changes metadata too.
+    fn zero_ahead(&mut self, bytes: u64) -> io::Result<()> {
+        let (end, zeros) = (self.0.stream_position()?, vec![0; usize::try_from(bytes).map_err(io::Error::other)?]);
+        self.0.write_all_at(&zeros, end)
     }
 
     // fdatasync also flushes the length, since the data cannot be read without it.

@@ -16,8 +16,9 @@
 //!   the process.
 //! - A frame is covered by one fsync, so at most one frame can be torn, and no valid frame can follow it. A bad frame
 //!   before a valid one was fsynced once and is damage: opening fails and changes nothing on disk.
-//! - Damage to the very last frame looks like a torn write and is cut off. A record that was acknowledged and is lost
+//! - Damage to the very last frame looks like a torn write, or like the zeros behind it. An acknowledged record that is lost
 //!   in this way is detected by the peers, which know how far this node has acknowledged.
+//! - Only the last segment can end with zeros, which wait for the next frames (docs/adr/0035-zeros-ahead.md).
 //! - Each segment begins with a checkpoint of every group's vote, committed mark and purge mark, so only live entries
 //!   keep a segment. Segments are removed oldest first: a gap in their sequence is damage.
 //!
@@ -30,6 +31,7 @@ mod group;
 mod ledger;
 mod reader;
 mod recover;
+mod submit;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -43,7 +45,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -164,6 +166,9 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Bytes of payload from which a frame is full; further submissions wait for the next one.
     pub batch_bytes: usize,
+    /// Bytes of zeros that are written ahead of small frames; 0 for none. The fsync of a frame that replaces zeros changes no
+    /// metadata of the file system.
+    pub zeroed_bytes: u64,
     /// Expected content.
     pub expect: Expect,
     /// Called on the writer thread with the duration of every fsync.
@@ -176,11 +181,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the defaults: segments of 16 MiB, frames of 8 MiB, any content.
+    /// Returns the defaults: segments of 16 MiB, frames of 8 MiB, 256 KiB of zeros, any content.
     pub fn new(on_fatal: Arc<dyn Fn(&Error) + Send + Sync>) -> Self {
         Self {
             segment_bytes: 16 << 20,
             batch_bytes: 8 << 20,
+            zeroed_bytes: 256 << 10,
             expect: Expect::Anything,
             on_sync: Arc::new(|_| ()),
             on_fatal,
@@ -194,6 +200,7 @@ impl fmt::Debug for Options {
         f.debug_struct("Options")
             .field("segment_bytes", &self.segment_bytes)
             .field("batch_bytes", &self.batch_bytes)
+            .field("zeroed_bytes", &self.zeroed_bytes)
             .field("expect", &self.expect)
             .finish_non_exhaustive()
     }
@@ -325,39 +332,6 @@ impl Log {
         let writer = Writer::new(Arc::clone(&shared), opened.current, marks);
         let handle = Arc::new(Handle { shared, thread: Mutex::new(None) });
         Ok((Self { handle }, recovered, writer))
-    }
-
-    /// Queues records as one unit: after a crash either all or none of them are there. They are readable at once.
-    /// `done` runs on the writer thread after the fsync that covers them, in the order of submission, and must not
-    /// block.
-    ///
-    /// If the submission is refused, because it contradicts the log or the log has failed or is closed, `done` runs
-    /// before this returns. The same holds, with `Ok`, if all records are [`Record::Committed`]: they are written with
-    /// the next submission.
-    pub fn submit(&self, records: Vec<Record>, done: Done) {
-        let answer = {
-            let mut state = self.handle.shared.state.lock();
-            match state.admit(&records) {
-                Err(error) => Err(error),
-                Ok(()) if records.iter().all(|record| matches!(record, Record::Committed { .. })) => {
-                    state.postpone(records);
-                    Ok(())
-                }
-                Ok(()) => return self.enqueue(state, records, done),
-            }
-        };
-        done(answer);
-    }
-
-    /// Queues admitted records and wakes the writer.
-    fn enqueue(&self, mut state: MutexGuard<'_, State>, records: Vec<Record>, done: Done) {
-        // Postponed marks come first: their entries were queued before, and a mark in `records` is newer.
-        let mut all = state.take_lazy();
-        all.extend(records);
-        let bytes = all.iter().map(Record::payload_bytes).sum();
-        state.queue.push_back(Submission { records: all, bytes, done: Some(done) });
-        drop(state);
-        self.handle.shared.work.notify_one();
     }
 
     /// Has the writer write the postponed committed marks now, instead of with the next submission.

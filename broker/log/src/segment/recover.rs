@@ -133,7 +133,7 @@ pub struct Cut {
     pub file: PathBuf,
     /// Length of the file after the cut, in bytes.
     pub offset: u64,
-    /// Bytes that were dropped.
+    /// Bytes that were dropped, without the zeros at their end.
     pub bytes: u64,
 }
 
@@ -271,16 +271,19 @@ impl Reader<'_> {
         Ok((header, start..offset))
     }
 
-    /// Handles a bad frame: a torn write if no valid frame follows it anywhere, damage otherwise.
+    /// Handles a bad frame: a torn write if no valid frame follows it anywhere, damage otherwise. Zeros are the normal end of the
+    /// last segment.
     fn judge_tail(&mut self, seq: u64, file: &[u8], salt: u64, offset: usize, newest: bool) -> Result<(), OpenError> {
         if !newest {
             return Err(self.corrupt(seq, offset, Damage::Middle));
         }
+        let tail = file.get(offset..).unwrap_or_default();
+        let Some(last) = tail.iter().rposition(|byte| *byte != 0) else { return Ok(()) };
         if let Some(next) = format::find_frame(file, salt, offset + 1) {
             return Err(self.corrupt(seq, offset, Damage::Record { next: to_u64(next) }));
         }
         let file_path = self.dir.join(segment_name(seq));
-        self.cut = Some(Cut { file: file_path, offset: to_u64(offset), bytes: to_u64(file.len() - offset) });
+        self.cut = Some(Cut { file: file_path, offset: to_u64(offset), bytes: to_u64(last + 1) });
         Ok(())
     }
 

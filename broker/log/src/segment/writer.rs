@@ -15,7 +15,10 @@ use super::disk::{Disk, DiskFile};
 use super::format::{FrameBuffer, HEADER_BYTES, Header};
 use super::group::{Mark, evict};
 use super::ledger::Ledger;
-use super::{Error, Record, Shared, Submission, segment_name, temporary_path};
+use super::{Error, Options, Record, Shared, Submission, segment_name, temporary_path};
+
+/// Least number of frames like the present one that have to fit into the zeros.
+const FRAMES_IN_ZEROS: u64 = 8;
 
 /// Segment to which the writer appends.
 #[derive(Debug)]
@@ -24,8 +27,10 @@ pub(super) struct Current {
     file: Box<dyn DiskFile>,
     /// Number and salt of the segment.
     header: Header,
-    /// Size of the file in bytes.
+    /// Bytes of the header and the frames.
     bytes: u64,
+    /// Offset up to which zeros were written.
+    zeroed: u64,
 }
 
 impl Current {
@@ -41,7 +46,7 @@ impl Current {
             Ok(file)
         };
         match write() {
-            Ok(file) => Ok(Self { file, header, bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX) }),
+            Ok(file) => Ok(Self { file, header, bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX), zeroed: 0 }),
             Err(error) => {
                 // On a full disk the space would be missed. A file that stays is removed at the next start.
                 if let Err(error) = disk.remove(&temporary) {
@@ -58,7 +63,26 @@ impl Current {
         let mut file = disk.overwrite(&dir.join(segment_name(header.seq)), offset, frame)?;
         file.sync()?;
         disk.sync_dir(dir)?;
-        Ok(Self { file, header, bytes: offset.saturating_add(u64::try_from(frame.len()).unwrap_or(u64::MAX)) })
+        let bytes = offset.saturating_add(u64::try_from(frame.len()).unwrap_or(u64::MAX));
+        Ok(Self { file, header, bytes, zeroed: 0 })
+    }
+
+    /// Appends a frame and returns its bytes. If the file grows by a small one, zeros follow it.
+    fn append(&mut self, frame: &[u8], options: &Options) -> io::Result<u64> {
+        self.file.append(frame)?;
+        let written = u64::try_from(frame.len()).unwrap_or(u64::MAX);
+        self.bytes = self.bytes.saturating_add(written);
+        // Zeros double the bytes that are written, which pays off only if they serve many frames.
+        if self.bytes > self.zeroed && written <= options.zeroed_bytes / FRAMES_IN_ZEROS {
+            // Frames replace all of them before the segment is full.
+            let zeros = options.zeroed_bytes.min(options.segment_bytes.saturating_sub(self.bytes));
+            self.zeroed = self.bytes.saturating_add(zeros);
+            // A volume without room for them may have room for frames. The next fsync reports a failing disk.
+            if let Err(error) = self.file.zero_ahead(zeros) {
+                tracing::debug!(%error, "failed to write zeros ahead of the log");
+            }
+        }
+        Ok(written)
     }
 
     /// Makes this the current segment of a ledger.
@@ -198,12 +222,10 @@ impl Writer {
         }
         let frame = self.frame.finish(self.current.header.salt, self.current.bytes);
         let frame = frame.ok_or_else(|| failed("encode", io::ErrorKind::FileTooLarge.into()))?;
-        self.current.file.append(frame).map_err(|source| failed("write", source))?;
+        let written = self.current.append(frame, &self.shared.options).map_err(|source| failed("write", source))?;
         let started = Instant::now();
         self.current.file.sync().map_err(|source| failed("sync", source))?;
         (self.shared.options.on_sync)(started.elapsed());
-        let written = u64::try_from(frame.len()).unwrap_or(u64::MAX);
-        self.current.bytes = self.current.bytes.saturating_add(written);
         self.frame.shrink(self.shared.options.batch_bytes.saturating_mul(2));
         self.shared.ledger.lock().add_frame(written, batch.iter().flat_map(|submission| &submission.records));
         if is_full {

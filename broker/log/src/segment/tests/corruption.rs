@@ -41,7 +41,8 @@ fn a_write_torn_at_any_byte_leaves_exactly_what_was_acknowledged() {
         let count = ends.iter().filter(|end| **end <= length).count() - 1;
         let expected: Vec<_> = (0..).zip(TEXTS.iter().map(ToString::to_string)).take(count).collect();
         assert_eq!(texts(&log, 1), expected, "torn at {length}");
-        assert_eq!(recovered.cut.map(|cut| cut.bytes), (length > ends[count]).then(|| (length - ends[count]) as u64));
+        let torn_bytes = whole[ends[count]..length].iter().rposition(|byte| *byte != 0).map(|last| last as u64 + 1);
+        assert_eq!(recovered.cut.map(|cut| cut.bytes), torn_bytes);
         // The cut is durable, and the log continues after it.
         write(&log, vec![entries(1, count as u64, &["next"])]).unwrap();
         let again = open(&torn.crash(Unsynced::Lost));
@@ -88,9 +89,9 @@ fn a_flipped_bit_in_the_last_record_cuts_only_that_record() {
 }
 
 #[test]
-fn a_tail_of_zeros_or_garbage_is_cut() {
+fn a_tail_of_garbage_is_cut() {
     let (sim, file, ends) = three_records();
-    for tail in [vec![0; 5000], vec![0xff; 77], b"COVEYLOG".to_vec()] {
+    for tail in [[vec![0; 5000], vec![1]].concat(), vec![0xff; 77], b"COVEYLOG".to_vec()] {
         let torn = sim.crash(Unsynced::Lost);
         torn.put(&file, [sim.files()[&file].clone(), tail.clone()].concat());
         let (log, recovered) = Log::open(dir(), options(&torn).0).unwrap();

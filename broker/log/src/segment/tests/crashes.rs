@@ -42,10 +42,10 @@ fn prefixes(story: &[Vec<Record>]) -> Vec<Content> {
 }
 
 /// Runs all submissions with a restart in the middle, and returns how many were acknowledged.
-fn run(sim: &Sim, story: &[Vec<Record>]) -> usize {
+fn run(sim: &Sim, story: &[Vec<Record>], zeroed_bytes: u64) -> usize {
     let answers = Ledgered::default();
     for half in story.chunks(story.len() / 2 + 1) {
-        let options = Options { segment_bytes: 150, ..options(sim).0 };
+        let options = Options { segment_bytes: 150, zeroed_bytes, ..options(sim).0 };
         let Ok((log, _)) = Log::open(dir(), options) else { break };
         for records in half {
             // One at a time, so that each run has the same operations.
@@ -58,17 +58,22 @@ fn run(sim: &Sim, story: &[Vec<Record>]) -> usize {
 
 #[test]
 fn a_power_cut_at_any_operation_keeps_what_was_acknowledged() {
+    cut_at_each_operation(0);
+    cut_at_each_operation(1000);
+}
+
+fn cut_at_each_operation(zeroed_bytes: u64) {
     let story = story();
     let prefixes = prefixes(&story);
     let sim = Sim::default();
-    assert_eq!(run(&sim, &story), story.len());
+    assert_eq!(run(&sim, &story, zeroed_bytes), story.len());
     let operations = sim.operations();
     assert!(operations > 100, "{operations}");
     for cut in 0..operations {
         for strategy in STRATEGIES {
             let sim = Sim::default();
             sim.cut_after(cut);
-            let acknowledged = run(&sim, &story);
+            let acknowledged = run(&sim, &story, zeroed_bytes);
             let after = sim.crash(strategy);
             let log = match Log::open(dir(), options(&after).0) {
                 Ok((log, _)) => log,

@@ -262,3 +262,25 @@ fn relocated_entries_free_their_segment_and_are_there_after_a_restart() {
     assert!(log.metrics().segments <= 2, "{:?}", log.metrics());
     assert_eq!(content(&Log::open(dir(), options).unwrap().0, 0..10), before);
 }
+
+#[tokio::test]
+async fn tasks_that_are_ready_together_share_an_fsync_in_a_runtime_with_one_worker() {
+    let sim = Sim::default();
+    let (log, mut fewest) = (open(&sim), usize::MAX);
+    // A writer that is not back from its former frame takes the first record alone.
+    for index in 0..20 {
+        let (before, mut tasks) = (sim.syncs(), tokio::task::JoinSet::new());
+        for (group, log) in (0..8).zip(std::iter::repeat(log.clone())) {
+            tasks.spawn(async move {
+                let (sender, receiver) = oneshot::channel();
+                log.submit_from_task(vec![entries(group, index, &["a"])], Box::new(|done| drop(sender.send(done))));
+                // The work of a task. A writer that is woken at once writes the record meanwhile.
+                std::thread::sleep(Duration::from_millis(1));
+                receiver.await.unwrap().unwrap();
+            });
+        }
+        tasks.join_all().await;
+        fewest = fewest.min(sim.syncs() - before);
+    }
+    assert_eq!(fewest, 1);
+}

@@ -7,6 +7,7 @@ mod layout;
 mod log;
 mod model;
 mod sim;
+mod zeros;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,12 +23,13 @@ fn dir() -> &'static Path {
     Path::new("/data/log")
 }
 
-/// Returns options with a simulated disk, and the number of calls of the fatal hook.
+/// Returns options with a simulated disk, and the number of calls of the fatal hook. Files end with their last frame.
 fn options(sim: &Sim) -> (Options, Arc<AtomicUsize>) {
     let fatal = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&fatal);
     let options = Options {
         disk: Arc::new(sim.clone()),
+        zeroed_bytes: 0,
         ..Options::new(Arc::new(move |_| {
             count.fetch_add(1, Ordering::SeqCst);
         }))

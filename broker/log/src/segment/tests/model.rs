@@ -94,7 +94,9 @@ struct Run {
 
 impl Run {
     fn open(sim: &Sim) -> Log {
-        Log::open(dir(), Options { segment_bytes: 400, batch_bytes: 300, ..options(sim).0 }).unwrap().0
+        Log::open(dir(), Options { segment_bytes: 400, batch_bytes: 300, zeroed_bytes: 400, ..options(sim).0 })
+            .unwrap()
+            .0
     }
 
     fn records(&mut self, step: &Step) -> Vec<Record> {

@@ -50,6 +50,8 @@ struct State {
     fail_sync: Option<i32>,
     /// Bytes that every append writes before it fails with this error, if set.
     fail_append: Option<(usize, i32)>,
+    /// Most zeros that are written ahead before the disk is full, if set.
+    room_for_zeros: Option<u64>,
     /// Number of power cuts. Files that were opened before the last one fail.
     generation: usize,
     /// Number of fsyncs of files.
@@ -94,11 +96,17 @@ impl Sim {
         self.0.lock().fail_append = Some((after, errno));
     }
 
+    /// Lets every further write of zeros fail after this many bytes.
+    pub(super) fn limit_zeros(&self, bytes: u64) {
+        self.0.lock().room_for_zeros = Some(bytes);
+    }
+
     /// Ends all faults.
     pub(super) fn heal(&self) {
         let mut state = self.0.lock();
         state.fail_sync = None;
         state.fail_append = None;
+        state.room_for_zeros = None;
     }
 
     /// Returns the disk after a power cut, without faults. The old one fails from now on.
@@ -112,22 +120,26 @@ impl Sim {
             names.insert(name.clone(), *inode);
         }
         let survive = |inode: &Inode| {
-            let synced = inode.durable.len();
-            // A cut of the file that was not fsynced.
-            if inode.cached.len() < synced && !matches!(unsynced, Unsynced::Kept) {
-                return Inode { cached: inode.durable.clone(), durable: inode.durable.clone() };
-            }
-            let mut bytes = inode.cached.clone();
-            match unsynced {
-                Unsynced::Lost | Unsynced::FirstNameBack => bytes.truncate(synced),
-                Unsynced::Kept => {}
-                Unsynced::Prefix(count) => bytes.truncate(synced + count),
+            let Inode { cached, durable } = inode;
+            let synced = durable.iter().zip(cached).take_while(|(one, other)| one == other).count();
+            let bytes = match unsynced {
+                Unsynced::Kept => cached.clone(),
+                Unsynced::Lost | Unsynced::FirstNameBack => durable.clone(),
+                // A cut of the file that was not fsynced.
+                _ if cached.len() < durable.len() => durable.clone(),
+                Unsynced::Prefix(count) => {
+                    let mut bytes = durable.clone();
+                    write_at(&mut bytes, synced, &cached[synced..cached.len().min(synced + count)]);
+                    bytes
+                }
                 Unsynced::Holes(nth) => {
+                    let mut bytes = cached.clone();
                     for block in bytes[synced..].chunks_mut(16).skip(nth % 2).step_by(nth.max(1)) {
                         block.fill(0);
                     }
+                    bytes
                 }
-            }
+            };
             Inode { durable: bytes.clone(), cached: bytes }
         };
         let after = State {
@@ -190,7 +202,7 @@ impl Disk for Sim {
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
         state.names.insert(path.to_owned(), inode);
-        Ok(Box::new(SimFile { sim: self.clone(), inode, generation: state.generation }))
+        Ok(Box::new(SimFile { sim: self.clone(), inode, end: 0, generation: state.generation }))
     }
 
     fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<Box<dyn DiskFile>> {
@@ -199,7 +211,8 @@ impl Disk for Sim {
         let inode = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
         state.inodes[inode].cached.truncate(usize::try_from(offset).unwrap());
         state.inodes[inode].cached.extend_from_slice(bytes);
-        Ok(Box::new(SimFile { sim: self.clone(), inode, generation: state.generation }))
+        let end = state.inodes[inode].cached.len();
+        Ok(Box::new(SimFile { sim: self.clone(), inode, end, generation: state.generation }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -228,6 +241,8 @@ impl Disk for Sim {
 struct SimFile {
     sim: Sim,
     inode: usize,
+    /// End of the appended bytes.
+    end: usize,
     generation: usize,
 }
 
@@ -235,21 +250,37 @@ impl SimFile {
     fn alive(&self, state: &State) -> io::Result<()> {
         if state.generation == self.generation { Ok(()) } else { Err(io::Error::other("no power")) }
     }
-}
 
-impl DiskFile for SimFile {
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_at_end(&self, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.sim.0.lock();
         self.alive(&state)?;
         let cut = state.operation();
         if let Some((after, errno)) = state.fail_append {
-            let some = &bytes[..after.min(bytes.len())];
-            state.inodes[self.inode].cached.extend_from_slice(some);
+            write_at(&mut state.inodes[self.inode].cached, self.end, &bytes[..after.min(bytes.len())]);
             return Err(io::Error::from_raw_os_error(errno));
         }
         // A write in progress at the power cut has reached the cache.
-        state.inodes[self.inode].cached.extend_from_slice(bytes);
+        write_at(&mut state.inodes[self.inode].cached, self.end, bytes);
         cut
+    }
+}
+
+fn write_at(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+    file.resize(file.len().max(offset + bytes.len()), 0);
+    file[offset..offset + bytes.len()].copy_from_slice(bytes);
+}
+
+impl DiskFile for SimFile {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write_at_end(bytes)?;
+        self.end += bytes.len();
+        Ok(())
+    }
+
+    fn zero_ahead(&mut self, bytes: u64) -> io::Result<()> {
+        let room = self.sim.0.lock().room_for_zeros.unwrap_or(u64::MAX);
+        self.write_at_end(&vec![0; usize::try_from(bytes.min(room)).unwrap()])?;
+        if bytes > room { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     fn sync(&mut self) -> io::Result<()> {
