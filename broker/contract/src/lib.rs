@@ -9,6 +9,7 @@ pub mod http;
 pub mod listen;
 pub mod logging;
 pub mod names;
+pub mod rate;
 pub mod strangers;
 pub mod tls;
 

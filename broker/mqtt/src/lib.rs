@@ -8,5 +8,4 @@
 pub mod budget;
 pub mod connection;
 pub mod listener;
-pub mod rate;
 pub mod session;

@@ -9,6 +9,7 @@ use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use covey_contract::proto::HelloRequest;
+use covey_contract::rate::LogLimit;
 use covey_contract::strangers::{MAX_STRANGERS, Strangers};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -160,7 +161,7 @@ async fn require_hello(request: Request, next: Next) -> Response {
 
 /// Accepts connections and sends them to the server after their handshake.
 async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sender<(TlsStream<TcpStream>, SocketAddr)>) {
-    let mut handshakes = Strangers::default();
+    let (mut handshakes, lines) = (Strangers::default(), Arc::new(LogLimit::default()));
     loop {
         let (socket, address) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -172,18 +173,27 @@ async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sende
         };
         // An IPv4 address in its usual form, although the socket takes both families.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let (tls, sender) = (tls.clone(), sender.clone());
+        let (tls, sender, lines) = (tls.clone(), sender.clone(), Arc::clone(&lines));
         let greeting = async move {
             match timeout(HANDSHAKE_TIMEOUT, handshake(socket, &tls, role)).await {
                 Ok(Ok(io)) => {
                     // Fails only if the server has stopped.
                     sender.send((io, address)).await.ok();
                 }
-                Ok(Err(error)) => warn!(%address, %error, ?role, "connection refused"),
+                Ok(Err(error)) => log_refusal(&lines, address, &error, role),
                 Err(_) => debug!(%address, "tls handshake timed out"),
             }
         };
         handshakes.spawn(address.ip(), greeting).await;
+    }
+}
+
+/// Logs a refused connection. Any host that reaches the port can cause that, so lines above the limit have the level debug.
+fn log_refusal(lines: &LogLimit, address: SocketAddr, error: &HandshakeError, role: Role) {
+    if let Some(left_out) = lines.take_line() {
+        warn!(%address, %error, ?role, left_out = (left_out > 0).then_some(left_out), "connection refused");
+    } else {
+        debug!(%address, %error, ?role, "connection refused");
     }
 }
 

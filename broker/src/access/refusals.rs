@@ -22,7 +22,7 @@ macro_rules! log_refusal {
     ($username:expr, $field:ident = $problem:expr, $message:literal) => {{
         use std::sync::LazyLock;
 
-        use covey_mqtt::rate::LogLimit;
+        use covey_contract::rate::LogLimit;
         use $crate::access::refusals::{NAME_BYTES, PROBLEM_BYTES, cut};
 
         static LIMIT: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_contract::access::MAX_PASSWORD_BYTES;
-use covey_mqtt::rate::{Addresses, Rate, network};
+use covey_contract::rate::{Addresses, Rate, network};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use parking_lot::Mutex;
 use sha2::Sha256;

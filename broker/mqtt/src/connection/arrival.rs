@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use covey_contract::rate::network;
 use parking_lot::Mutex;
 
 use crate::listener::certificate::ClientCertificate;
-use crate::rate::network;
 
 /// One address may take the places divided by this.
 const SHARE: usize = 2;

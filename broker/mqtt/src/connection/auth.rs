@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_codec::packet::{Auth, AuthProperties, Connect};
 use covey_codec::{MqttStr, Packet, ProtocolVersion, ReasonCode};
+use covey_contract::rate::{Bucket, Rate};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
@@ -23,7 +24,6 @@ use super::guard::{AuthRequest, AuthStep, Guard, Observer, Principal};
 use super::open::Connection;
 use super::wire::{Input, Output, Progress, peek_open, progress};
 use crate::listener::certificate::ClientCertificate;
-use crate::rate::{Bucket, Rate};
 use crate::session::Sessions;
 
 /// Re-authentications of one connection. Each verifies a signature and checks all subscriptions.

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_contract::config::Rates;
+use covey_contract::rate::{Bucket, Rate, network};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::pace::rate;
-use crate::rate::{Bucket, Rate, network};
 
 /// Most buckets of a meter that no connection holds. Further ones are forgotten, and begin full.
 const UNUSED_MAX: usize = 10_000;

@@ -8,13 +8,13 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use covey_codec::Packet;
+use covey_contract::rate::{Bucket, Rate};
 use tokio::time::Instant;
 use tracing::info;
 
 use super::Context;
 use super::meter::SharedBuckets;
 use super::quota::Seat;
-use crate::rate::{Bucket, Rate};
 
 /// Time whose worth of connections, publishes and bytes may come at once: devices send what they collected while they were
 /// offline.

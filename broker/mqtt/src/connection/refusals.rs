@@ -3,10 +3,10 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 
+use covey_contract::rate::LogLimit;
 use tracing::{debug, info};
 
 use super::close::Rejected;
-use crate::rate::LogLimit;
 
 /// The log of the refusals of a node.
 #[derive(Debug)]

@@ -1,11 +1,15 @@
-//! Log settings of the manifest reach brokers that run.
+//! Log settings of the manifest reach brokers that run, and strangers cannot flood the log.
 
 use std::time::Duration;
 
+use covey_contract::config::Config;
 use covey_tests::client::{Client, Options};
 use covey_tests::local::{Local, free_port};
 use covey_tests::{Result, wait};
 use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::{folder, manifest};
 
@@ -48,4 +52,24 @@ async fn level_and_format_change_without_a_restart() -> Result<()> {
     wait::until("no line about a client", SOON, silent).await?;
     assert_eq!(local.pid(0)?, pid, "the broker was not restarted");
     local.stop().await
+}
+
+#[tokio::test]
+async fn refusals_on_the_peer_port_write_a_burst_of_lines_and_then_ten_a_second() -> Result<()> {
+    let folder = folder().await?;
+    let local = Local::start(&manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
+    let port = Config::load(&local.config(0))?.peers.port;
+    let began = Instant::now();
+    for _ in 0..2000 {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+        stream.write_all(b"not TLS").await?;
+        // Ends when the broker has closed or reset the connection.
+        stream.read_to_end(&mut Vec::new()).await.ok();
+    }
+    let log = local.config(0).with_file_name("log");
+    local.stop().await?;
+    let lines = std::fs::read_to_string(log)?.matches("tls handshake failed").count() as u64;
+    let most = 100 + 10 * (began.elapsed().as_secs() + 1);
+    assert!((100..=most).contains(&lines), "{lines} lines, at most {most} expected");
+    Ok(())
 }

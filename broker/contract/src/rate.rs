@@ -1,7 +1,7 @@
 //! Token buckets: one for a client, or one for each address.
 //!
 //! Connections use buckets for `mqtt.rates`, and access control [`Addresses`] for failed passwords. Both bound their
-//! log with [`LogLimit`]. Invariant: the memory for addresses is bounded.
+//! log with [`LogLimit`], as the ports for peers and the operator do. Invariant: the memory for addresses is bounded.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -29,28 +29,30 @@ pub struct Rate {
 
 /// A token bucket.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bucket {
+pub struct Bucket {
     rate: Rate,
     /// Time at which it is full again.
     full_at: Instant,
 }
 
 impl Bucket {
-    pub(crate) fn full(rate: Rate, now: Instant) -> Self {
+    /// Returns a bucket that holds its whole burst.
+    pub fn full(rate: Rate, now: Instant) -> Self {
         Self { rate, full_at: now }
     }
 
     /// Takes `count`, even if the bucket holds less: what is missing has to come before there is something to take again.
-    pub(crate) fn take(&mut self, count: u32, now: Instant) {
+    pub fn take(&mut self, count: u32, now: Instant) {
         self.full_at = self.full_at.max(now) + self.time_for(count);
     }
 
     /// Returns the time until the bucket holds one to take; zero if it does.
-    pub(crate) fn wait(&self, now: Instant) -> Duration {
+    pub fn wait(&self, now: Instant) -> Duration {
         (self.full_at + self.time_for(1)).saturating_duration_since(now + self.rate.burst)
     }
 
-    pub(crate) fn is_full(&self, now: Instant) -> bool {
+    /// Returns whether the bucket holds its whole burst again.
+    pub fn is_full(&self, now: Instant) -> bool {
         self.full_at <= now
     }
 
