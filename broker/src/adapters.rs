@@ -275,6 +275,10 @@ impl node::Observer for MetricsObserver {
         self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::PublishQueueFull).inc();
     }
 
+    fn dropped_outdated(&self) {
+        self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::Outdated).inc();
+    }
+
     fn dropped_slow(&self) {
         self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::Qos0Slow).inc();
     }

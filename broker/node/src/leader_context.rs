@@ -103,6 +103,10 @@ impl LeaderContext for NodeLeaderContext {
         self.observer.dropped_unrouted();
     }
 
+    fn on_outdated(&self) {
+        self.observer.dropped_outdated();
+    }
+
     fn on_missed(&self, count: u64) {
         warn!(count, "full queues did not take messages");
         self.observer.missed(count);

@@ -7,8 +7,10 @@ pub trait Observer: Send + Sync + 'static {
     /// A QoS 0 message was dropped because its receiver is not reachable.
     fn dropped_unreachable(&self);
     /// A QoS 0 message was dropped because too many bytes of its publisher wait to be routed, or too many wait for a
-    /// link to a shard or a node, or because a newer retained message has overtaken it.
+    /// link to a shard or a node.
     fn dropped_unrouted(&self);
+    /// A QoS 0 message was dropped because its subscriber has got a newer retained message of the topic.
+    fn dropped_outdated(&self);
     /// A QoS 0 message was dropped because the client's connection is too slow.
     fn dropped_slow(&self);
     /// `count` full inboxes did not take a message.

@@ -198,6 +198,8 @@ label!(
     PublishQueueFull = "publish_queue_full",
     /// A QoS 0 message was for a connection that reads too slowly.
     Qos0Slow = "qos0_slow",
+    /// A QoS 0 message came after its subscriber had got a newer retained message of the topic.
+    Outdated = "outdated",
 });
 
 label!(

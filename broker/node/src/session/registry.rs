@@ -196,7 +196,7 @@ impl Registry {
             if transient.has_retained_after(index)
                 && self.retained.is_replaced(&published.topic, index, &published.body)
             {
-                self.observer.dropped_unrouted();
+                self.observer.dropped_outdated();
             } else {
                 self.send_qos0(session, delivery);
             }

@@ -2,6 +2,7 @@
 //! for a durable and a transient subscriber. A cut in one direction holds back what one of the others sends to node 1.
 
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::QoS;
@@ -293,9 +294,10 @@ async fn a_late_live_copy_at_qos_0_does_not_follow_a_newer_retained_one() {
             copies_up_to(subscriber, round, first.clone(), 3 * round + 2).await;
             unsubscribe(&subscriber.session, STATE).await;
         }
-        firsts.iter().all(|first| first.retain)
+        firsts.iter().all(|first| first.retain) && cluster.counts.outdated.swap(0, Ordering::Relaxed) > 0
     })
     .await;
+    assert_eq!(cluster.counts.unrouted.load(Ordering::Relaxed), 0, "no queue was full");
 }
 
 /// Returns a single node, a writer, and a durable subscriber that gets the retained message of [`STATE`] only after it has

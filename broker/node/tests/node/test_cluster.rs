@@ -61,6 +61,7 @@ pub(crate) struct Running {
 pub(crate) struct Counts {
     pub(crate) slow: AtomicU64,
     pub(crate) unrouted: AtomicU64,
+    pub(crate) outdated: AtomicU64,
     pub(crate) expired: AtomicU64,
     pub(crate) missed: AtomicU64,
 }
@@ -70,6 +71,10 @@ impl Observer for Counts {
 
     fn dropped_unrouted(&self) {
         self.unrouted.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn dropped_outdated(&self) {
+        self.outdated.fetch_add(1, Ordering::Relaxed);
     }
 
     fn dropped_slow(&self) {

@@ -221,7 +221,7 @@ impl Leader {
         let is_late = |index: &u64| term.held.newest_retained.get(&id).is_some_and(|(_, newest)| index < newest);
         let late = message.retained_index.filter(is_late);
         if late.is_some_and(|index| self.context.is_replaced(message.topic, index, message.body)) {
-            self.context.on_overrun();
+            self.context.on_outdated();
             return false;
         }
         let is_behind_others = term.held.sessions.contains_key(&id);

@@ -268,7 +268,7 @@ impl Leader {
         }
         reader.proposed.messages += size.messages;
         reader.proposed.bytes += size.bytes;
-        (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_overrun());
+        (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_outdated());
         let (client, owner, filter) = (rest.client.clone(), rest.owner, rest.filter.clone());
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
         term.batch.push(operation, Waiter::Retained(Box::new(rest), size));

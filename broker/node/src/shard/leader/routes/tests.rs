@@ -90,6 +90,8 @@ impl LeaderContext for Fake {
 
     fn on_overrun(&self) {}
 
+    fn on_outdated(&self) {}
+
     fn on_expired(&self, _count: u64) {}
 
     fn on_returned(&self, _offline: std::time::Duration) {}
