@@ -4,6 +4,7 @@
 //! `covey-raft` drive the state machines.
 
 pub mod access;
+pub mod capacity;
 pub mod dedup;
 #[cfg(test)]
 mod format;

@@ -10,6 +10,8 @@ use bytes::Bytes;
 
 /// Bytes of memory that a change takes besides its key and value.
 const CHANGE_BYTES: usize = 96;
+/// Changes for which [`Rows`] keeps room between entries. The end of one large session makes tens of thousands.
+const KEPT_CAPACITY: usize = 1024;
 
 /// Change of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,6 +102,7 @@ impl Changes {
         for (key, change) in later.0.drain(..) {
             self.change(key, change);
         }
+        later.0.shrink_to(KEPT_CAPACITY);
     }
 
     /// All changed keys with their values, in no particular order. A deleted row has no value.
@@ -152,6 +155,14 @@ mod tests {
         assert_eq!(changes.bytes(), CHANGE_BYTES + 3);
         append(&mut changes, |rows| rows.delete("a"));
         assert_eq!(changes, Changes::default());
+    }
+
+    #[test]
+    fn a_large_entry_leaves_no_large_buffer_behind() {
+        let mut rows = Rows::new();
+        (0..50_000_u32).for_each(|number| rows.delete(number.to_be_bytes()));
+        Changes::default().append(&mut rows);
+        assert!(rows.0.capacity() <= KEPT_CAPACITY, "{}", rows.0.capacity());
     }
 
     #[test]

@@ -8,14 +8,13 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
 
 /// Bytes of message bodies that are cached in memory besides their rows.
 const CACHE: usize = 16 << 20;
 /// Bytes that a body takes in the cache or in its row, besides its topic and its data.
 const OVERHEAD: usize = 96;
-/// Number of bodies below which the memory of a drained backlog is not worth releasing.
-const KEPT_CAPACITY: usize = 512;
 
 /// Value of a row `b`: a message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,9 +130,7 @@ impl Bodies {
             self.bytes -= u64::from(held.size);
             self.held.remove(&id);
             rows.delete(rows::key(b'b', &[id]));
-            if self.held.capacity() > 8 * self.held.len().max(KEPT_CAPACITY) {
-                self.held.shrink_to(2 * self.held.len());
-            }
+            self.held.shrink_if_sparse();
         }
     }
 

@@ -7,6 +7,7 @@ use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::command::Will;
+use crate::capacity::Shrink as _;
 use crate::live_copies::LiveIndexes;
 use crate::rows;
 use crate::subscriptions::Options;
@@ -259,10 +260,7 @@ impl Inbox {
     pub(super) fn remove(&mut self, sequence: InboxSeq) -> Option<Slot> {
         let position = self.slots.binary_search_by_key(&sequence, |(sequence, _)| *sequence).ok()?;
         let (_, slot) = self.slots.remove(position)?;
-        // Releases the memory of a backlog that was drained.
-        if self.slots.capacity() > 4 * self.slots.len().max(64) {
-            self.slots.shrink_to(2 * self.slots.len());
-        }
+        self.slots.shrink_if_sparse();
         self.bytes = self.bytes.saturating_sub(u64::from(slot.size));
         Some(slot)
     }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::command::{Join, Outcome, Subscribed};
 use super::session::{Inbox, Limits, SessionId, Slot};
 use super::state::{Effect, ShardState};
+use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows, Unreadable};
 use crate::subscriptions::{Options, QosCounts};
 use crate::topic::Filter;
@@ -177,6 +178,7 @@ impl ShardState {
             && let Some(share) = self.shares.remove(&id)
         {
             self.share_ids.remove(&share.common.text);
+            self.share_ids.shrink_if_sparse();
             self.subscription_bytes -= share_bytes(&share);
             self.discard(id, share.inbox);
             rows.delete(rows::key(b'g', &[id]));

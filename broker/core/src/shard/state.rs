@@ -15,6 +15,7 @@ use super::keys::Keys;
 use super::quota::QueueLimits;
 use super::session::{Awaited, Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
+use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{Options, QosCounts, route_bytes, subscription_bytes};
 use crate::topic::{self, Filter, Tree};
@@ -268,12 +269,14 @@ impl ShardState {
     pub(super) fn remove_session(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.clients.remove(&session.profile.client);
+        self.clients.shrink_if_sparse();
         let user = &session.profile.principal;
         match self.durable_by_user.get_mut(user).filter(|_| session.profile.durable) {
             Some(1) => drop(self.durable_by_user.remove(user)),
             Some(count) => *count -= 1,
             None => {}
         }
+        self.durable_by_user.shrink_if_sparse();
         self.queue_will(session.profile.will.take(), rows);
         self.discard(id, session.inbox);
         for (filter, options) in session.profile.subscriptions {

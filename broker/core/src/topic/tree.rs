@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::{Filter, Name, levels, split_level};
+use crate::capacity::{Shrink as _, is_sparse};
 
 const ROOT: usize = 0;
 
@@ -72,6 +73,7 @@ impl<K, V> Node<K, V> {
             self.plus = None;
         } else {
             self.literal.remove(level);
+            self.literal.shrink_if_sparse();
         }
     }
 
@@ -140,6 +142,9 @@ impl<K: Ord, V> Tree<K, V> {
         let value = values.remove(key)?;
         self.len -= 1;
         self.prune(at);
+        if is_sparse(self.nodes.len() - self.free.len(), self.nodes.len()) {
+            self.compact();
+        }
         Some(value)
     }
 
@@ -253,6 +258,25 @@ impl<K: Ord, V> Tree<K, V> {
         self.free.push(id);
     }
 
+    /// Moves the nodes that are in use into a vector of their size, and numbers them again, breadth first.
+    fn compact(&mut self) {
+        let used = self.nodes.len() - std::mem::take(&mut self.free).len();
+        let mut nodes = Vec::with_capacity(used);
+        // Former index and new parent of each node, in the new order.
+        let mut order = Vec::with_capacity(used);
+        order.push((ROOT, ROOT));
+        while let Some(&(former, parent)) = order.get(nodes.len()) {
+            let mut node = std::mem::replace(self.node_mut(former), Node::new(ROOT, b""));
+            node.parent = parent;
+            for child in node.literal.values_mut().chain(&mut node.plus) {
+                order.push((*child, nodes.len()));
+                *child = order.len() - 1;
+            }
+            nodes.push(node);
+        }
+        self.nodes = nodes;
+    }
+
     #[expect(clippy::indexing_slicing, reason = "indexes are made by add and forgotten by release")]
     fn node(&self, id: usize) -> &Node<K, V> {
         &self.nodes[id]
@@ -362,6 +386,10 @@ mod tests {
                         prop_assert_eq!(tree.remove(&filter, &key), list.remove(&(filter, key)));
                     }
                 }
+                // These trees are too small to be compacted by a removal.
+                if tree.free.len() > 2 {
+                    tree.compact();
+                }
                 prop_assert_eq!(tree.len(), list.len());
                 check_invariant(&tree);
             }
@@ -382,6 +410,25 @@ mod tests {
             }
             prop_assert!(tree.is_empty());
             prop_assert_eq!(tree.free.len() + 1, tree.nodes.len());
+        }
+    }
+
+    #[test]
+    fn removed_filters_leave_no_memory_behind() {
+        let filter = |number: u32| format!("{number}/+/x").parse::<Filter>().unwrap();
+        let mut tree = Tree::new();
+        for number in 0..20_000 {
+            tree.insert(&filter(number), 0, number);
+        }
+        let (kept, removed): (Vec<u32>, _) = (0..20_000).partition(|number| number % 1000 == 999);
+        for number in removed {
+            assert_eq!(tree.remove(&filter(number), &0), Some(number));
+        }
+        let capacities = [tree.nodes.capacity(), tree.free.capacity(), tree.node(ROOT).literal.capacity()];
+        assert!(capacities.iter().all(|capacity| *capacity <= 256), "{capacities:?}");
+        check_invariant(&tree);
+        for number in kept {
+            assert_eq!(matched(&tree, &format!("{number}/a/x").parse().unwrap()), [(0, number)]);
         }
     }
 

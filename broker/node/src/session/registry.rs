@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use covey_codec::QoS;
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Match;
 use covey_core::topic::Name;
@@ -81,8 +82,11 @@ impl Registry {
             let mut sessions = self.sessions.lock();
             if sessions.clients.get(&session.client).is_some_and(|known| known.connection == session.connection) {
                 sessions.clients.remove(&session.client);
+                sessions.clients.shrink_if_sparse();
             }
-            sessions.connections.remove(&session.connection).is_some()
+            let removed = sessions.connections.remove(&session.connection).is_some();
+            sessions.connections.shrink_if_sparse();
+            removed
         };
         if let SessionState::Transient(transient) = &*session.state.lock() {
             transient.forget(&self.filters);

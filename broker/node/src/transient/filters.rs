@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
+use covey_core::capacity::Shrink as _;
 use covey_core::subscriptions::{Match, Options, QosCounts, matching, route_bytes, subscription_bytes};
 use covey_core::topic::{Filter, Name, Tree};
 use covey_types::{ConnectionId, NodeEpoch};
@@ -144,6 +145,7 @@ impl State {
         self.bytes = self.bytes + charge(plus, after) - charge(minus, before);
         if after.is_none() {
             self.counts.remove(&filter);
+            self.counts.shrink_if_sparse();
         }
         if before != after {
             self.change += 1;

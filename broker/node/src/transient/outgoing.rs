@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
+use covey_core::capacity::Shrink as _;
 use covey_core::meta::Member;
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Tree};
@@ -352,6 +353,7 @@ impl View {
         } else {
             self.tree.remove(&parsed, &());
             self.filters.remove(&filter);
+            self.filters.shrink_if_sparse();
         }
     }
 }

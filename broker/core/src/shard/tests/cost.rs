@@ -171,3 +171,21 @@ fn the_memory_of_a_backlog_is_released_when_it_is_drained() {
     let capacities = [shard.state.session_of("c").unwrap().1.inbox.slots.capacity(), shard.state.bodies.capacity()];
     assert!(capacities.iter().all(|capacity| *capacity < 5000), "{capacities:?}");
 }
+
+#[test]
+fn sessions_that_have_ended_leave_no_memory_behind() {
+    let mut shard = Shard::upgraded();
+    let mut ends = Vec::new();
+    for number in 1..=2000 {
+        let client = number.to_string();
+        let Operation::Claim(claim) = claim(&client, 60, number) else { unreachable!() };
+        let claim = Claim { principal: client.as_str().into(), ..claim };
+        let Outcome::Claimed(claimed) = shard.apply(Operation::Claim(claim)) else { unreachable!() };
+        ends.push(End { client: client.into(), owner: claimed.owner, expiry: Some(0), drop_will: true });
+    }
+    for end in ends {
+        shard.apply(Operation::End(end));
+    }
+    let capacities = [shard.state.clients.capacity(), shard.state.durable_by_user.capacity()];
+    assert!(capacities.iter().all(|capacity| *capacity <= 256), "{capacities:?}");
+}

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Claim, Enqueue, Holder, Operation, Outcome, Publication, Qos0Receivers, SenderSeq, ShareId};
 use covey_mqtt::budget::{Budget, Charge};
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
@@ -228,6 +229,7 @@ impl ShardClient {
         let mut state = self.state.lock();
         if state.held.get(client).is_some_and(|held| held.owner == owner) {
             state.held.remove(client);
+            state.held.shrink_if_sparse();
         }
     }
 

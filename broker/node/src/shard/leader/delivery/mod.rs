@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Session, SessionId, ShardState};
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
@@ -136,6 +137,7 @@ impl Deliveries {
     pub(super) fn close(&mut self, id: SessionId, client: &str, owner: OwnerEpoch) {
         if self.sessions.get(&id).is_some_and(|outgoing| outgoing.owner <= owner) {
             self.sessions.remove(&id);
+            self.sessions.shrink_if_sparse();
         }
         self.acknowledged.remove(&(client.into(), owner));
     }
@@ -151,6 +153,7 @@ impl Deliveries {
     /// Stops all deliveries over a link that has ended.
     pub(super) fn drop_link(&mut self, link: LinkId) {
         self.sessions.retain(|_, outgoing| outgoing.link != link);
+        self.sessions.shrink_if_sparse();
         self.read_windows.remove(&link);
     }
 

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use covey_codec::QoS;
+use covey_core::capacity::Shrink as _;
 use covey_core::meta::Command;
 use covey_core::shard::{Outcome, ShardState};
 use covey_core::subscriptions::route_bytes;
@@ -205,6 +206,7 @@ impl Routes {
                 self.confirmed.insert(filter.clone(), kept);
             }
         }
+        self.confirmed.shrink_if_sparse();
         self.publishing = true;
         self.order += 1;
         // Before the commit, or the confirmation of an earlier change could still count.

@@ -315,3 +315,17 @@ fn many_changes_are_published_in_entries_of_bounded_size() {
     }
     assert!(!filters.iter().any(|filter| world.has_route(filter)));
 }
+
+#[test]
+fn removed_routes_leave_no_memory_behind() {
+    let mut shard = Shard::led(&World::new(), 0);
+    shard.commit();
+    let filters = || (0..2000).map(|number| Box::<str>::from(number.to_string()));
+    let routes: Changes = filters().map(|filter| (filter, Some(QoS::AtLeastOnce))).collect();
+    shard.routes.note_published(1, &routes);
+    shard.routes.on_step(Step::Confirmed { order: 1, changes: routes }, &shard.state, &shard.world.meta);
+    assert_eq!(shard.routes.confirmed.len(), 2000);
+    filters().for_each(|filter| shard.routes.touch(filter));
+    shard.advance();
+    assert_eq!(shard.routes.confirmed.capacity(), 0);
+}
