@@ -141,12 +141,15 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
     assert!(peak < MEMORY_LIMIT, "the broker took {} MiB", peak >> 20);
     assert!(late.is_empty(), "p99 was {calm:?} before, and during attacks {late:?}");
 
+    // A long run reports what is left at the end of the time, not the first value within the slack.
+    let pause = if time == Duration::from_secs(SECONDS) { Duration::ZERO } else { RETURNED_AFTER };
+    sleep(pause).await;
     let is_returned = async || {
         let log = log_bytes(&local).await.ok()?.saturating_sub(log_before);
         let now = resident(pid).ok()?;
         (now <= before + before / 10 + log + MEMORY_SLACK).then_some((now, log))
     };
-    let (now, log) = wait::until("the memory is returned", RETURNED_AFTER, is_returned).await?;
+    let (now, log) = wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(pause), is_returned).await?;
     println!(
         "afterwards: {} MiB, {} MiB of them are new in the log; the peak was {} MiB",
         now >> 20,
