@@ -3,14 +3,41 @@
 //! The read index of a new leader is that of its first entry, which may not be committed yet. If that leader dies, the log of an
 //! idle group never reaches the index, so a reader that waits long asks again.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 /// Pause after a request that no leader has answered.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time after which a reader whose index is not applied asks again.
 const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Lets readers that wait at the same time share one request. A SUBSCRIBE has a reader for each of its filters, and a request costs
+/// a round of heartbeats.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    /// Number of the last round that has begun.
+    begun: AtomicU64,
+    /// Number and index of the last round that has ended. Locked during a round.
+    ended: Mutex<(u64, u64)>,
+}
+
+impl Rounds {
+    /// Returns the index of a round that began after this future was first polled. Runs `round` if no other reader has done so.
+    ///
+    /// An earlier round would not do: its index may be below a write that was acknowledged before the call.
+    pub(super) async fn share(&self, round: impl Future<Output = u64>) -> u64 {
+        let too_early = self.begun.load(Ordering::SeqCst);
+        let mut ended = self.ended.lock().await;
+        if ended.0 <= too_early {
+            let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+            *ended = (number, round.await);
+        }
+        ended.1
+    }
+}
 
 /// Returns a read index once it is applied. `ask` requests one from the leader, and `apply` waits until one is applied.
 ///
@@ -37,6 +64,7 @@ mod tests {
     use std::cell::RefCell;
     use std::future::ready;
 
+    use futures::future::join_all;
     use tokio::time::{Instant, sleep_until};
 
     use super::*;
@@ -57,5 +85,31 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_replica_that_lags_keeps_its_first_read_index() {
         assert_eq!(read(&[Some(3), Some(1000)]).await, 3);
+    }
+
+    /// Starts a reader at this millisecond. Its round takes 10 ms, and its index is the time at which the round begins.
+    async fn shared(rounds: &Rounds, began: Instant, at: u64) -> u64 {
+        sleep_until(began + Duration::from_millis(at)).await;
+        let round = async {
+            let index = began.elapsed().as_millis().try_into().unwrap();
+            sleep(Duration::from_millis(10)).await;
+            index
+        };
+        rounds.share(round).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn readers_share_the_next_round_and_never_one_that_is_under_way() {
+        let (rounds, began) = (Rounds::default(), Instant::now());
+        let indexes = join_all([0, 1, 5, 9, 11, 12, 50].map(|at| shared(&rounds, began, at))).await;
+        assert_eq!(indexes, [0, 10, 10, 10, 20, 20, 50]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reader_that_gives_up_leaves_the_round_to_the_next() {
+        let (rounds, began) = (Rounds::default(), Instant::now());
+        let impatient = timeout(Duration::from_millis(5), shared(&rounds, began, 0));
+        let (first, second) = tokio::join!(impatient, shared(&rounds, began, 1));
+        assert_eq!((first.ok(), second), (None, 5));
     }
 }

@@ -82,6 +82,8 @@ pub(crate) struct RetainedMessages {
     format_level: FormatLevel,
     /// Present epoch, and the number of its last write.
     numbers: Mutex<(Option<NodeEpoch>, u64)>,
+    /// Requests for read indexes.
+    rounds: read_index::Rounds,
     /// Locked by the reading that searches, so that many of them take no more time from other tasks than one.
     turn: tokio::sync::Mutex<()>,
     /// Queue of [`run`](Self::run). A will waits for its write, and a session has 64 small ones in it at most.
@@ -99,8 +101,8 @@ impl RetainedMessages {
         format_level: FormatLevel,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<Job>) {
         let (jobs, receiver) = mpsc::unbounded_channel();
-        let (numbers, turn) = (Mutex::default(), tokio::sync::Mutex::default());
-        (Arc::new(Self { node, raft, replica, format_level, numbers, turn, jobs, window: window::window() }), receiver)
+        let ((numbers, rounds, turn), window) = (Default::default(), window::window());
+        (Arc::new(Self { node, raft, replica, format_level, numbers, rounds, turn, jobs, window }), receiver)
     }
 
     /// Returns the window of the writes without an outcome. Publishers wait while it is exceeded.
@@ -188,11 +190,11 @@ impl RetainedMessages {
 
     /// Returns a log index that is not below any write which was answered before the call, once it is applied here.
     async fn read_index(&self) -> u64 {
-        read_index::applied(
+        let round = read_index::applied(
             || async { self.raft.read_index_at_leader(GroupId::RETAINED).await.ok() },
             |index| self.raft.await_applied(GroupId::RETAINED, index),
-        )
-        .await
+        );
+        self.rounds.share(round).await
     }
 
     /// Returns the number of retained messages and the bytes that they are charged.
