@@ -123,7 +123,7 @@ impl Driver {
         }
         let progress = Arc::new(Progress { applied: watch::Sender::new(0), leader: watch::Sender::new(None) });
         let mut applier = Applier { machine, rows: Rows::new(), applied, is_loaded: false };
-        applier.load(&store, store.view()?)?;
+        applier.load(&store, store.view())?;
         progress.publish(applier.applied.last);
         let shared =
             GroupMachine { group, store, progress: Arc::clone(&progress), fatal, applier: Mutex::new(applier) };
@@ -216,7 +216,7 @@ impl GroupMachine {
     fn reload(&self) -> Result<(), StoreError> {
         let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
         let mut applier = self.applier.lock();
-        applier.load(&self.store, self.store.view()?)
+        applier.load(&self.store, self.store.view())
     }
 
     fn install(&self, snapshot: View) -> Result<(), StoreError> {
@@ -316,7 +316,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let store = Arc::clone(&self.0);
-        let view = blocking(move || store.view()).await?;
+        let view = blocking(move || Ok(store.view())).await?;
         Ok(Snapshot { meta: meta_of(&view), snapshot: view })
     }
 }

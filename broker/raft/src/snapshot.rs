@@ -181,6 +181,6 @@ impl Receiver {
         self.write(None)?;
         self.write(Some(&applied))?;
         self.tables.compact_step()?;
-        Arc::new(self.tables).view()
+        Ok(Arc::new(self.tables).view())
     }
 }

@@ -97,7 +97,7 @@ impl StateStore {
         Ok(GroupStore {
             store: self.clone(),
             group,
-            recent: Mutex::new(Recent::at(Arc::clone(&tables).view()?.applied)),
+            recent: Mutex::new(Recent::at(Arc::clone(&tables).view().applied)),
             tables: RwLock::new(tables),
             writer: Mutex::default(),
             compaction: Mutex::default(),
@@ -273,7 +273,7 @@ impl GroupStore {
     }
 
     /// Returns the state at the last checkpoint.
-    pub(super) fn view(&self) -> Result<View, StoreError> {
+    pub(super) fn view(&self) -> View {
         self.tables().view()
     }
 

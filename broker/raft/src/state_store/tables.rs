@@ -42,6 +42,9 @@ pub(crate) struct Tables {
     dir: PathBuf,
     /// False before a received snapshot is installed, and after it is replaced. The directory then goes with this value.
     is_current: AtomicBool,
+    /// Position in the tables; locked while a write becomes visible. Each checkpoint is followed by a [`View`] for its position alone,
+    /// and reading that from the tables would fill the cache with blocks of tables that are soon removed.
+    applied: Mutex<Applied>,
     /// Locked during a compaction.
     compacting: Mutex<()>,
     /// Keeps the store open.
@@ -62,8 +65,9 @@ impl Tables {
         let files = Arc::new(DescriptorTable::new(OPEN_FILES));
         let tree = config.use_cache(store.cache.clone()).use_descriptor_table(Some(files)).open()?;
         next.set(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
+        let applied = Mutex::new(read_applied(&tree)?);
         let (is_current, compacting) = (AtomicBool::new(is_current), Mutex::default());
-        Ok(Self { tree, generation, dir, is_current, compacting, _store: store.clone() })
+        Ok(Self { tree, generation, dir, is_current, applied, compacting, _store: store.clone() })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -105,21 +109,23 @@ impl Tables {
                 None => ingestion.write_tombstone(key)?,
             }
         }
-        Ok(ingestion.finish()?)
+        let mut stored = self.applied.lock();
+        ingestion.finish()?;
+        if let Some(applied) = applied {
+            stored.clone_from(applied);
+        }
+        Ok(())
     }
 
-    /// Returns the position and the rows as they are now.
-    pub(crate) fn view(self: Arc<Self>) -> Result<View, StoreError> {
-        let stored = self.tree.iter(NEWEST, None).map(Guard::into_inner);
-        let to_row = |(key, value): KvPair| (Bytes::from_owner(key), Bytes::from_owner(value));
-        let mut stored = Box::new(stored.map(move |row| row.map(to_row)));
-        let first: Option<Row> = stored.next().transpose()?;
-        let applied = match first {
-            None => Applied::default(),
-            Some((key, value)) if key == APPLIED => decode(&value)?,
-            Some(_) => return Err(StoreError::Decode("the rows have no position".into())),
+    /// Returns the position and the rows as they are now. It reads nothing yet, but waits for a write that is ending.
+    pub(crate) fn view(self: Arc<Self>) -> View {
+        let (applied, stored) = {
+            let applied = self.applied.lock();
+            (applied.clone(), self.tree.iter(NEWEST, None).map(Guard::into_inner))
         };
-        Ok(View { applied, stored, tables: self })
+        let rows = stored.filter(|row| !row.as_ref().is_ok_and(|(key, _)| *key == APPLIED));
+        let to_row = |(key, value): KvPair| (Bytes::from_owner(key), Bytes::from_owner(value));
+        View { applied, stored: Box::new(rows.map(move |row| row.map(to_row))), tables: self }
     }
 
     /// Returns the bytes of the compressed rows of all tables, without the indexes.
@@ -170,6 +176,15 @@ impl Drop for Tables {
         {
             tracing::warn!(dir = %self.dir.display(), %error, "failed to remove unused rows; the next start removes them");
         }
+    }
+}
+
+/// Reads the position of the rows in a tree.
+fn read_applied(tree: &AnyTree) -> Result<Applied, StoreError> {
+    match tree.iter(NEWEST, None).next().map(Guard::into_inner).transpose()? {
+        None => Ok(Applied::default()),
+        Some((key, value)) if key == APPLIED => Ok(decode(&value)?),
+        Some(_) => Err(StoreError::Decode("the rows have no position".into())),
     }
 }
 

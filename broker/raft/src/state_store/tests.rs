@@ -32,11 +32,11 @@ fn write(group: &GroupStore, index: u64, change: impl FnOnce(&mut Rows)) {
 }
 
 fn stored(group: &GroupStore) -> Vec<Row> {
-    group.view().unwrap().map(Result::unwrap).collect()
+    group.view().map(Result::unwrap).collect()
 }
 
 fn frames(group: &GroupStore) -> Vec<Bytes> {
-    Frames::new(GROUP, group.view().unwrap()).map(Result::unwrap).collect()
+    Frames::new(GROUP, group.view()).map(Result::unwrap).collect()
 }
 
 fn receive(group: &GroupStore, frames: Vec<Bytes>) -> Result<View, StoreError> {
@@ -145,7 +145,7 @@ fn deleted_rows_give_their_space_back_but_a_view_keeps_them() {
         group.compact().unwrap();
     }
     assert!((12 * MIB..13 * MIB).contains(&size(dir.path())), "each row is stored once");
-    let view = group.view().unwrap();
+    let view = group.view();
     let mut changes = Rows::new();
     (1..=10_u64).for_each(|index| changes.delete(index.to_be_bytes()));
     group.collect(Step { changes: &mut changes, applied: &applied(13), entry_bytes: 0, row_bytes: Some(2 << 20) });
@@ -228,4 +228,17 @@ fn the_snapshot_file_of_an_earlier_version_is_imported_unless_the_state_is_newer
     assert!(group.applied() == applied(6) && stored(&group).is_empty());
     upgrade::remove_leftovers(other.path()).unwrap();
     assert!(!snapshots.exists());
+}
+
+#[test]
+fn the_position_of_a_checkpoint_is_known_without_filling_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    for index in 1..=5 {
+        write(&group, index, |rows| rows.put(index.to_be_bytes(), "value"));
+        assert_eq!(group.view().applied, applied(index));
+    }
+    assert_eq!(group.store.cache.size(), 0);
+    assert_eq!(stored(&group).len(), 5);
+    assert!(group.store.cache.size() > 0, "rows are read through the cache");
 }
