@@ -17,12 +17,7 @@ impl ShardState {
         rows: &mut dyn Rows,
     ) -> Outcome {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
-        let mut removed: Vec<(InboxSeq, Slot)> = Vec::new();
-        for (low, high) in ranges {
-            for sequence in session.inbox.within(*low, *high) {
-                removed.extend(session.inbox.remove(sequence).map(|slot| (sequence, slot)));
-            }
-        }
+        let removed: Vec<_> = ranges.iter().flat_map(|(low, high)| session.inbox.remove_range(*low, *high)).collect();
         self.forget_slots(id, removed, rows);
         self.effects.push(Effect::Ready(id));
         Outcome::Done
@@ -40,7 +35,7 @@ impl ShardState {
         if session.profile.owner != owner || session.profile.holder.is_some() {
             return Outcome::Stale;
         }
-        let removed = session.inbox.remove_unreceived(sequences);
+        let removed = session.inbox.remove(sequences, |slot| !slot.received);
         self.effects.push(Effect::Expired(removed.len() as u64));
         self.forget_slots(id, removed, rows);
         Outcome::Done
@@ -57,7 +52,7 @@ impl ShardState {
             rows.delete(slot_key(id, sequence));
             self.slot_bytes -= slot.index_bytes();
             if !slot.received {
-                self.bodies.release(slot.body, rows);
+                self.bodies.release(&slot, rows);
             }
         }
     }
@@ -71,12 +66,11 @@ impl ShardState {
         rows: &mut dyn Rows,
     ) -> Outcome {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
-        let Some(slot) = session.inbox.get_mut(sequence) else { return Outcome::Known(false) };
+        let Some(slot) = session.inbox.get(sequence) else { return Outcome::Known(false) };
         if !slot.received {
-            slot.received = true;
-            let (row, body) = (rows::encode(&*slot), slot.body);
-            rows.put(slot_key(id, sequence), row);
-            self.bodies.release(body, rows);
+            session.inbox.set_received(sequence);
+            self.bodies.release(&slot, rows);
+            rows.put(slot_key(id, sequence), rows::encode(&Slot { received: true, ..slot }));
         }
         Outcome::Known(true)
     }

@@ -1,19 +1,20 @@
 //! Messages of a shard. Each is stored once, however many inboxes refer to it.
 //!
 //! Reference counts are in memory only and are recounted from the slots at start. A body without references has no
-//! row.
+//! row. Most bodies of a backlog have one reference and are not cached, and such a body takes no memory here.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::session::Slot;
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
 
 /// Bytes of message bodies that are cached in memory besides their rows.
 const CACHE: usize = 16 << 20;
-/// Bytes that a body takes in the cache or in its row, besides its topic and its data.
+/// Bytes that a body takes in the cache, besides its topic and its data.
 const OVERHEAD: usize = 96;
 
 /// Value of a row `b`: a message.
@@ -69,8 +70,10 @@ pub struct Expired;
 /// Reference counts and the cache of all stored bodies.
 #[derive(Debug, Default)]
 pub(super) struct Bodies {
-    /// By body id.
+    /// Bodies that are cached or have had several references, by id. Any other body has one reference and the size of that slot.
     held: HashMap<u64, Held>,
+    /// Number of all bodies.
+    len: usize,
     /// Bytes of the cached bodies, at most [`CACHE`].
     cached: usize,
     /// Estimated bytes of all bodies.
@@ -84,36 +87,53 @@ struct Held {
     references: u32,
     /// Estimated bytes of the body.
     size: u32,
-    /// `None` if it did not fit into the cache, or was stored before the last restart. Boxed, since most of a backlog is not cached.
+    /// `None` if it is not cached. Boxed, since most of a backlog is not.
     body: Option<Box<Body>>,
 }
 
+/// The slots that were added for a new body.
+#[derive(Debug, Default)]
+pub(super) struct References {
+    /// Their number.
+    pub(super) count: u32,
+    /// Bytes that one of them is charged.
+    pub(super) size: u32,
+    /// Whether one of them is likely to be sent soon: it is in a share, or in a session that is online.
+    pub(super) is_awaited: bool,
+}
+
 impl Bodies {
-    /// Stores a body to which `references` slots refer.
-    pub(super) fn insert(&mut self, id: u64, body: Body, references: u32, rows: &mut dyn Rows) {
+    /// Stores a body. Only one that is awaited is cached, so that backlogs leave the cache to clients that are connected.
+    pub(super) fn insert(&mut self, id: u64, body: Body, references: &References, rows: &mut dyn Rows) {
         rows.add(rows::key(b'b', &[id]), rows::encode(&body));
-        let size = body.size();
-        let body = (self.cached + size <= CACHE).then(|| Box::new(body));
-        if body.is_some() {
-            self.cached += size;
+        let body = (references.is_awaited && self.cached + body.size() <= CACHE).then(|| Box::new(body));
+        self.cached += body.as_ref().map_or(0, |body| body.size());
+        self.len += 1;
+        self.bytes += u64::from(references.size);
+        if body.is_some() || references.count > 1 {
+            self.held.insert(id, Held { references: references.count, size: references.size, body });
         }
-        let size = u32::try_from(size).unwrap_or(u32::MAX);
-        self.bytes += u64::from(size);
-        self.held.insert(id, Held { references, size, body });
     }
 
     /// Counts a reference from a slot that was restored, and that is charged `size` bytes.
     pub(super) fn found(&mut self, id: u64, size: u32) {
         let held = self.held.entry(id).or_insert_with(|| {
+            self.len += 1;
             self.bytes += u64::from(size);
             Held { references: 0, size, body: None }
         });
         held.references += 1;
     }
 
+    /// Releases the memory that [`found`](Self::found) has needed for bodies with one reference.
+    pub(super) fn finish_restoring(&mut self) {
+        self.held.retain(|_, held| held.references > 1);
+        self.held.shrink_to_fit();
+    }
+
     /// Returns the number of bodies.
     pub(super) fn len(&self) -> usize {
-        self.held.len()
+        self.len
     }
 
     /// Estimates the bytes of all bodies.
@@ -121,17 +141,18 @@ impl Bodies {
         self.bytes
     }
 
-    /// Releases one reference; the last one deletes the row.
-    pub(super) fn release(&mut self, id: u64, rows: &mut dyn Rows) {
-        let Some(held) = self.held.get_mut(&id) else { return };
-        held.references = held.references.saturating_sub(1);
-        if held.references == 0 {
-            self.cached -= held.body.as_ref().map_or(0, |body| body.size());
-            self.bytes -= u64::from(held.size);
-            self.held.remove(&id);
-            rows.delete(rows::key(b'b', &[id]));
-            self.held.shrink_if_sparse();
+    /// Releases the reference of a slot, which must have one; the last reference deletes the row.
+    pub(super) fn release(&mut self, slot: &Slot, rows: &mut dyn Rows) {
+        if let Some(held) = self.held.get_mut(&slot.body).filter(|held| held.references > 1) {
+            held.references -= 1;
+            return;
         }
+        let held = self.held.remove(&slot.body).unwrap_or(Held { references: 1, size: slot.size, body: None });
+        self.held.shrink_if_sparse();
+        self.cached -= held.body.map_or(0, |body| body.size());
+        self.len -= 1;
+        self.bytes -= u64::from(held.size);
+        rows.delete(rows::key(b'b', &[slot.body]));
     }
 
     /// Returns the body if it is cached.
@@ -139,9 +160,9 @@ impl Bodies {
         self.held.get(&id)?.body.as_deref()
     }
 
-    /// Returns the number of bodies for which memory is allocated.
+    /// Returns the bytes of memory that are allocated.
     #[cfg(test)]
-    pub(super) fn capacity(&self) -> usize {
-        self.held.capacity()
+    pub(super) fn allocated(&self) -> usize {
+        self.held.capacity() * size_of::<(u64, Held)>() + self.cached
     }
 }

@@ -7,7 +7,7 @@ use covey_codec::QoS;
 use covey_types::OwnerEpoch;
 use serde::{Deserialize, Serialize};
 
-use super::bodies::Body;
+use super::bodies::{Body, References};
 use super::command::{Enqueue, Outcome, Publication, SenderSeq};
 use super::session::{Awaited, SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
@@ -162,7 +162,7 @@ impl ShardState {
     ) -> u32 {
         let identifier_bytes = if self.has_bounded_entries() { size_of::<u32>() } else { 0 };
         let body = self.header.last_body + 1;
-        let mut accepted = 0;
+        let mut references = References::default();
         for (id, matched) in matches {
             let has_memory = self.has_room_for_slot(id, is_retained);
             let Some((inbox, limits)) = self.inbox_mut(id) else { continue };
@@ -180,21 +180,23 @@ impl ShardState {
                 received: false,
                 identifiers: matched.identifiers,
             };
+            references.size = slot.size;
             let (row, index_bytes) = (rows::encode(&slot), slot.index_bytes());
             let sequence = inbox.push(slot);
             self.slot_bytes += index_bytes;
             rows.add(slot_key(id, sequence), row);
             self.dirty.counters.insert(id);
             self.effects.push(Effect::Ready(id));
-            accepted += 1;
+            references.count += 1;
+            references.is_awaited = references.is_awaited || !self.is_offline(id);
         }
-        if accepted > 0 {
+        if references.count > 0 {
             self.header.last_body = body;
             let arrived = self.header.time;
             let stored = Body { topic: message.topic, arrived, expiry: message.expiry, data: message.body };
-            self.bodies.insert(body, stored, accepted, rows);
+            self.bodies.insert(body, stored, &references, rows);
         }
-        accepted
+        references.count
     }
 
     /// Applies [`Operation::DeliverRetained`](super::command::Operation::DeliverRetained): skips copies that are not newer than a
@@ -248,11 +250,15 @@ impl ShardState {
     ) {
         let Ok(name) = topic.parse::<Name>() else { return };
         for (id, matched) in subscriptions::matching(&self.tree, &name, |id| self.is_of(id, publisher)) {
-            let is_offline = self.sessions.get(&id).is_some_and(|session| session.profile.holder.is_none());
-            if !is_offline && (receivers == Qos0Receivers::All || matched.qos == QoS::AtMostOnce) {
+            if !self.is_offline(id) && (receivers == Qos0Receivers::All || matched.qos == QoS::AtMostOnce) {
                 visit(id, matched.retain_as_published, &matched.identifiers);
             }
         }
+    }
+
+    /// Returns whether the session has no holder; `false` for a share.
+    fn is_offline(&self, id: SessionId) -> bool {
+        self.sessions.get(&id).is_some_and(|session| session.profile.holder.is_none())
     }
 
     /// Returns whether the session is that of the client; `false` without a client.

@@ -20,6 +20,7 @@ mod quota;
 mod restore;
 mod session;
 mod share;
+mod slots;
 mod state;
 mod sweep;
 mod view;

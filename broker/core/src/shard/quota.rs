@@ -11,9 +11,9 @@ use super::state::ShardState;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{route_bytes, subscription_bytes};
 
-/// Bytes of memory that a slot is charged, with the spare capacity of its inbox.
+/// Bytes of memory that a slot is charged. In a long queue it takes a sixth of that, and alone in its chunk about as much.
 const SLOT_BYTES: u64 = 64;
-/// The same for a body, whatever its size, with the spare capacity of the table of bodies.
+/// The same for a body, whatever its size. One with several references takes that, with the spare capacity of the table of bodies.
 const BODY_BYTES: u64 = 64;
 /// Number of messages from which the inbox of a connected session, or of a share, is a backlog.
 const BACKLOG: usize = 1000;

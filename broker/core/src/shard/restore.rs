@@ -137,6 +137,7 @@ impl ShardState {
         if !state.discarded.is_empty() && !state.has_bounded_entries() {
             return Err(Unreadable { kind: 'i' });
         }
+        state.bodies.finish_restoring();
         state.find_abandoned();
         state.dirty = Dirty::default();
         state.effects.clear();
@@ -227,6 +228,6 @@ impl Inbox {
     /// Appends a restored slot. Rows come in the order of their sequence numbers.
     fn put_back(&mut self, sequence: InboxSeq, slot: Slot) {
         self.bytes += u64::from(slot.size);
-        self.slots.push_back((sequence, slot));
+        self.slots.push((sequence, slot));
     }
 }

@@ -1,13 +1,13 @@
 //! One session of a shard: its holder, subscriptions and inbox.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::command::Will;
-use crate::capacity::Shrink as _;
+use super::slots::{Numbered, Slots};
 use crate::live_copies::LiveIndexes;
 use crate::rows;
 use crate::subscriptions::Options;
@@ -102,8 +102,7 @@ pub struct Counters {
 /// Messages for one client, in the order of their sequence numbers.
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// Slots by sequence number. Numbers may be missing, since acknowledgements come in any order.
-    pub(super) slots: VecDeque<(InboxSeq, Slot)>,
+    pub(super) slots: Slots,
     /// Sum of the slots' sizes in bytes.
     pub(super) bytes: u64,
     /// Counters that outlive the slots.
@@ -207,7 +206,7 @@ impl Inbox {
 
     /// Returns whether there are no slots.
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.len() == 0
     }
 
     /// Returns the bytes that the slots are charged.
@@ -221,19 +220,18 @@ impl Inbox {
     }
 
     /// Slots with a sequence number of at least `from`, oldest first.
-    pub fn from(&self, from: InboxSeq) -> impl Iterator<Item = (InboxSeq, &Slot)> {
-        let start = self.slots.partition_point(|(sequence, _)| *sequence < from);
-        self.slots.range(start..).map(|(sequence, slot)| (*sequence, slot))
+    pub fn from(&self, from: InboxSeq) -> impl Iterator<Item = (InboxSeq, Slot)> {
+        self.slots.from(from)
     }
 
     /// Returns the slot with that sequence number.
-    pub fn get(&self, sequence: InboxSeq) -> Option<&Slot> {
+    pub fn get(&self, sequence: InboxSeq) -> Option<Slot> {
         self.from(sequence).next().filter(|(found, _)| *found == sequence).map(|(_, slot)| slot)
     }
 
     /// Returns the sequence number of the oldest slot, or of the next message if there is none.
     pub fn head(&self) -> InboxSeq {
-        self.slots.front().map_or(self.counters.next, |(sequence, _)| *sequence)
+        self.slots.first().unwrap_or(self.counters.next)
     }
 
     /// Returns the sequence number that the next message gets.
@@ -243,7 +241,7 @@ impl Inbox {
 
     /// Returns whether a message of `size` bytes fits. An empty inbox takes one message of any size.
     pub(super) fn has_room(&self, limits: Limits, size: u64) -> bool {
-        self.slots.is_empty()
+        self.is_empty()
             || (self.slots.len() < limits.messages as usize && self.bytes.saturating_add(size) <= limits.bytes)
     }
 
@@ -252,44 +250,39 @@ impl Inbox {
         let sequence = self.counters.next;
         self.counters.next = sequence.next();
         self.bytes += u64::from(slot.size);
-        self.slots.push_back((sequence, slot));
+        self.slots.push((sequence, slot));
         sequence
     }
 
-    /// Removes and returns the slot with that sequence number.
-    pub(super) fn remove(&mut self, sequence: InboxSeq) -> Option<Slot> {
-        let position = self.slots.binary_search_by_key(&sequence, |(sequence, _)| *sequence).ok()?;
-        let (_, slot) = self.slots.remove(position)?;
-        self.slots.shrink_if_sparse();
-        self.bytes = self.bytes.saturating_sub(u64::from(slot.size));
-        Some(slot)
+    /// Removes and returns the slots between `low` and `high`, both inclusive.
+    pub(super) fn remove_range(&mut self, low: InboxSeq, high: InboxSeq) -> Vec<Numbered> {
+        let removed = self.slots.retain(low..=high, |_, _| false);
+        self.uncharge(removed)
     }
 
-    /// Removes and returns the slots with these ascending sequence numbers, except those that have their PUBREC. It moves
-    /// each slot before the last of them once, and none behind it.
-    pub(super) fn remove_unreceived(&mut self, sequences: &[InboxSeq]) -> Vec<(InboxSeq, Slot)> {
-        let end = self.slots.partition_point(|(sequence, _)| Some(sequence) <= sequences.last());
-        let mut named = sequences.iter().peekable();
-        let (removed, kept): (Vec<_>, Vec<_>) = self.slots.drain(..end).partition(|(sequence, slot)| {
-            while named.next_if(|next| *next < sequence).is_some() {}
-            named.peek() == Some(&sequence) && !slot.received
-        });
-        for slot in kept.into_iter().rev() {
-            self.slots.push_front(slot);
-        }
+    /// Removes and returns the oldest slots, at most `count`.
+    pub(super) fn remove_oldest(&mut self, count: usize) -> Vec<Numbered> {
+        let last = self.from(InboxSeq::FIRST).take(count).last();
+        last.map(|(last, _)| self.remove_range(InboxSeq::FIRST, last)).unwrap_or_default()
+    }
+
+    /// Removes and returns the slots with these ascending sequence numbers, if `may_go` returns true for them.
+    pub(super) fn remove(&mut self, sequences: &[InboxSeq], may_go: impl Fn(&Slot) -> bool) -> Vec<Numbered> {
+        let removed = self.slots.remove(sequences, may_go);
+        self.uncharge(removed)
+    }
+
+    fn uncharge(&mut self, removed: Vec<Numbered>) -> Vec<Numbered> {
         self.bytes = self.bytes.saturating_sub(removed.iter().map(|(_, slot)| u64::from(slot.size)).sum());
         removed
     }
 
-    /// Returns the slot with that sequence number, to be changed.
-    pub(super) fn get_mut(&mut self, sequence: InboxSeq) -> Option<&mut Slot> {
-        let position = self.slots.binary_search_by_key(&sequence, |(sequence, _)| *sequence).ok()?;
-        self.slots.get_mut(position).map(|(_, slot)| slot)
-    }
-
-    /// Returns the sequence numbers that are in the inbox between `low` and `high`, both inclusive.
-    pub(super) fn within(&self, low: InboxSeq, high: InboxSeq) -> Vec<InboxSeq> {
-        self.from(low).map(|(sequence, _)| sequence).take_while(|sequence| *sequence <= high).collect()
+    /// Notes that the PUBREC for a slot is committed.
+    pub(super) fn set_received(&mut self, sequence: InboxSeq) {
+        self.slots.retain(sequence..=sequence, |_, slot| {
+            slot.received = true;
+            true
+        });
     }
 }
 

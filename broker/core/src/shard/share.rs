@@ -11,7 +11,7 @@ use covey_types::{InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::command::{Join, Outcome, Subscribed};
-use super::session::{Inbox, Limits, SessionId, Slot};
+use super::session::{Inbox, Limits, SessionId};
 use super::state::{Effect, ShardState};
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows, Unreadable};
@@ -204,8 +204,9 @@ impl ShardState {
     /// Applies [`Operation::AcknowledgeShared`](super::command::Operation::AcknowledgeShared).
     pub(super) fn acknowledge_shared(&mut self, id: ShareId, sequences: &[InboxSeq], rows: &mut dyn Rows) -> Outcome {
         let Some(share) = self.shares.get_mut(&id) else { return Outcome::Done };
-        let take = |sequence: &InboxSeq| share.inbox.remove(*sequence).map(|slot| (*sequence, slot));
-        let removed: Vec<(InboxSeq, Slot)> = sequences.iter().filter_map(take).collect();
+        let mut sequences = sequences.to_vec();
+        sequences.sort_unstable();
+        let removed = share.inbox.remove(&sequences, |_| true);
         self.forget_slots(id, removed, rows);
         Outcome::Done
     }

@@ -55,9 +55,9 @@ impl ShardState {
         while left > 0
             && let Some((id, mut inbox)) = self.discarded.pop_first()
         {
-            let count = left.min(inbox.len());
-            left -= count;
-            self.forget_slots(id, inbox.slots.drain(..count), rows);
+            let removed = inbox.remove_oldest(left);
+            left -= removed.len();
+            self.forget_slots(id, removed, rows);
             self.discard(id, inbox);
         }
     }

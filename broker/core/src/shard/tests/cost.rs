@@ -161,6 +161,11 @@ fn a_queue_is_charged_for_subscription_identifiers() {
     assert!(shard.state.session_of("c").unwrap().1.inbox.bytes() > 256 * 4);
 }
 
+/// Returns the bytes that are allocated for the queue of the client `c`, and for all bodies.
+fn queue_memory(state: &ShardState) -> usize {
+    state.session_of("c").unwrap().1.inbox.slots.allocated() + state.bodies.allocated()
+}
+
 #[test]
 fn the_memory_of_a_backlog_is_released_when_it_is_drained() {
     let mut shard = Shard::upgraded();
@@ -168,8 +173,20 @@ fn the_memory_of_a_backlog_is_released_when_it_is_drained() {
     shard.subscribe("c", owner, "a", QoS::AtLeastOnce);
     (0..20_000).for_each(|_| drop(shard.publish("a")));
     shard.apply(Operation::Acknowledge { client: "c".into(), owner, ranges: vec![range(0, 20_000)] });
-    let capacities = [shard.state.session_of("c").unwrap().1.inbox.slots.capacity(), shard.state.bodies.capacity()];
-    assert!(capacities.iter().all(|capacity| *capacity < 5000), "{capacities:?}");
+    assert!(queue_memory(&shard.state) < 32 << 10, "{}", queue_memory(&shard.state));
+}
+
+#[test]
+fn a_message_for_an_offline_session_takes_less_than_16_bytes_also_after_a_restart() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim_roomy(1);
+    shard.subscribe("c", owner, "a", QoS::AtLeastOnce);
+    shard.apply(Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: true }));
+    (0..20_000).for_each(|_| drop(shard.publish("a")));
+    for state in [&shard.state, &ShardState::restore(shard.rows.clone()).unwrap()] {
+        assert_eq!(state.index_bytes(), 20_000 * 128);
+        assert!(queue_memory(state) < 20_000 * 16, "{}", queue_memory(state));
+    }
 }
 
 #[test]

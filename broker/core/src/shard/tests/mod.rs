@@ -1,6 +1,6 @@
 //! The state machine of a shard, operation by operation, and over restarts at any point.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use covey_codec::QoS;
@@ -434,8 +434,11 @@ proptest! {
         prop_assert_eq!(&steady.rows, &restarted.rows);
         prop_assert_eq!(view(&ShardState::restore(steady.rows.clone()).unwrap()), view(&steady.state));
         let inboxes = steady.state.sessions().map(|(_, session)| &session.inbox);
-        let unread: usize = inboxes.chain(steady.state.shares().map(|(_, share)| &share.inbox)).map(Inbox::len).sum();
-        prop_assert!(steady.bodies() <= unread, "a body without a slot was left behind");
+        let inboxes = inboxes.chain(steady.state.shares().map(|(_, share)| &share.inbox));
+        let slots = inboxes.flat_map(|inbox| inbox.from(InboxSeq::FIRST)).filter(|(_, slot)| !slot.received);
+        let needed: BTreeSet<Vec<u8>> = slots.map(|(_, slot)| ShardState::body_key(slot.body)).collect();
+        prop_assert!(needed.iter().all(|key| steady.rows.contains_key(key)), "a slot has lost its body");
+        prop_assert_eq!(steady.bodies(), needed.len(), "a body without a slot was left behind");
         let bodies = steady.rows.keys().filter(|key| ShardState::is_body(key)).cloned();
         for key in bodies {
             prop_assert!(Body::decode(&steady.rows[&key]).is_ok());

@@ -123,7 +123,7 @@ impl<R: ReadBody> Turn<'_, R> {
             expired.extend(oldest.map(|(sequence, _)| sequence));
         }
         for (sequence, slot) in unsent(pass.next) {
-            let Some(due) = self.due(slot) else { return expired };
+            let Some(due) = self.due(&slot) else { return expired };
             pass.next = sequence.next();
             if due <= now {
                 expired.push(sequence);

@@ -258,10 +258,10 @@ impl Deliveries {
                 break;
             }
             outgoing.next = sequence.next();
-            let sent = self.sent.before(id, session, sequence, slot);
+            let sent = self.sent.before(id, session, sequence, &slot);
             let is_inherited =
-                sent != Sent::Yes && outgoing.inherited < MAX_WINDOW && self.sent.may_have_begun(id, sequence, slot);
-            match item(sequence, slot, if is_inherited { Sent::Yes } else { sent }, self.now, state, bodies) {
+                sent != Sent::Yes && outgoing.inherited < MAX_WINDOW && self.sent.may_have_begun(id, sequence, &slot);
+            match item(sequence, &slot, if is_inherited { Sent::Yes } else { sent }, self.now, state, bodies) {
                 Ok(Some(item)) => {
                     outgoing.inherited += u16::from(is_inherited);
                     let size = item.body.as_ref().map_or(0, Bytes::len) + size_of_val(slot.identifiers.as_slice());

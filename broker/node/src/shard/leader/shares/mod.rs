@@ -370,7 +370,7 @@ impl Handout {
     }
 
     /// Returns the next message that no member has, and whether one may have had it: first what came back.
-    fn next_message<'a>(&mut self, inbox: &'a Inbox) -> Option<(InboxSeq, &'a Slot, bool)> {
+    fn next_message(&mut self, inbox: &Inbox) -> Option<(InboxSeq, Slot, bool)> {
         while self.awaits == Reports::None
             && let Some(sequence) = self.returned.first().copied()
         {
@@ -407,7 +407,7 @@ impl Handout {
                 continue;
             };
             // The body's row may not be readable yet; the effects of its entry touch the share again.
-            let Ok(found) = read(sequence, slot, dup) else { break };
+            let Ok(found) = read(sequence, &slot, dup) else { break };
             self.taken(sequence);
             let Some(mut item) = found else {
                 handed.expired.entry(id).or_default().push(sequence);
