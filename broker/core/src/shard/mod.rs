@@ -24,6 +24,7 @@ mod slots;
 mod state;
 mod sweep;
 mod view;
+mod work;
 
 pub use crate::subscriptions::Options;
 pub use bodies::{Body, Expired};
@@ -38,6 +39,7 @@ pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, 
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};
 pub use sweep::BOUNDED_ENTRIES;
+pub use work::{ENTRY_WORK, FILTERS_PER_OPERATION};
 
 #[cfg(test)]
 mod format;

@@ -209,7 +209,7 @@ impl Session for NodeSession {
         let here = self.unsubscribe_transient(&filters);
         let filters: Vec<Box<str>> = filters.iter().map(|filter| filter.as_str().into()).collect();
         let existed =
-            if let Some(existed) = here { ready(existed).boxed() } else { self.unsubscribe_durable(filters.clone()) };
+            if let Some(existed) = here { ready(existed).boxed() } else { self.unsubscribe_durable(&filters) };
         let bytes = filters.iter().map(|filter| size_of::<Box<str>>() + filter.len()).sum();
         self.complete(bytes, async move {
             let code = |existed| if existed { ReasonCode::Success } else { ReasonCode::NoSubscriptionExisted };

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, QoS, ReasonCode};
-use covey_core::shard::{self, Operation, Outcome, Publication, Subscribed, WantRetained};
+use covey_core::shard::{self, FILTERS_PER_OPERATION, Operation, Outcome, Publication, Subscribed, WantRetained};
 use covey_core::subscriptions::Options;
 use covey_core::topic::Filter;
 use covey_mqtt::session::{Delivery, Subscription};
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _, join_all};
 use tokio::sync::oneshot::{self, error::RecvError};
 
 use super::local::SessionState;
@@ -69,24 +69,29 @@ impl NodeSession {
     /// Commits subscriptions of a durable session. Pending forever if the epoch ended: the connection is being closed
     /// and must not be answered.
     pub(super) fn subscribe_durable(&self, wanted: &[Subscription]) -> BoxFuture<'static, Vec<ReasonCode>> {
-        let subscriptions = wanted.iter().map(to_shard).collect();
-        let (client, owner) = (self.local.client.clone(), self.local.owner);
-        let count = wanted.len();
-        let answer = self.shard().call(Operation::Subscribe { client, owner, subscriptions });
-        Box::pin(async move { granted(answer.await, count).await })
+        let parts = wanted.chunks(FILTERS_PER_OPERATION).map(|part| {
+            let (client, owner) = (self.local.client.clone(), self.local.owner);
+            let (subscriptions, count) = (part.iter().map(to_shard).collect(), part.len());
+            let answer = self.shard().call(Operation::Subscribe { client, owner, subscriptions });
+            async move { granted(answer.await, count).await }
+        });
+        join_all(parts).map(|codes| codes.concat()).boxed()
     }
 
     /// Removes subscriptions of a durable session. Resolves to whether each existed; pending forever if the session or the
     /// epoch is lost.
-    pub(super) fn unsubscribe_durable(&self, filters: Vec<Box<str>>) -> BoxFuture<'static, Vec<bool>> {
-        let (client, owner) = (self.local.client.clone(), self.local.owner);
-        let answer = self.shard().call(Operation::Unsubscribe { client, owner, filters });
-        Box::pin(async move {
-            match answer.await {
-                Ok(Outcome::Unsubscribed(existed)) => existed,
-                _ => std::future::pending().await,
+    pub(super) fn unsubscribe_durable(&self, filters: &[Box<str>]) -> BoxFuture<'static, Vec<bool>> {
+        let parts = filters.chunks(FILTERS_PER_OPERATION).map(|part| {
+            let (client, owner) = (self.local.client.clone(), self.local.owner);
+            let answer = self.shard().call(Operation::Unsubscribe { client, owner, filters: part.to_vec() });
+            async move {
+                match answer.await {
+                    Ok(Outcome::Unsubscribed(existed)) => existed,
+                    _ => std::future::pending().await,
+                }
             }
-        })
+        });
+        join_all(parts).map(|existed| existed.concat()).boxed()
     }
 
     /// Adds subscriptions of a transient session at once. Resolves when other nodes know them; pending forever if the

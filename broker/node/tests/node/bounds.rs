@@ -294,3 +294,26 @@ async fn large_wills_are_refused_when_their_memory_is_used_up_and_small_or_prese
     assert_eq!(connect(&clients_of(3, "device").next().unwrap(), 5000).await, Ok(()), "another shard has room");
     expect_use(&cluster, MemoryKind::Wills, 9100..=10_000, 8 << 10).await;
 }
+
+/// The node splits such requests into several operations.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_with_thousands_of_filters_gets_their_codes_in_order() {
+    let mut cluster = TestCluster::configured(3, |config| config.sessions.max_subscriptions = 2400).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    let (mut worker, publisher) = (cluster.admitted(0, "worker").await, cluster.admitted(1, "publisher").await);
+    let retained = Message { retain: true, ..message("device/2399", "retained") };
+    assert_eq!(within("a PUBACK", publisher.session.publish(retained, None)).await, Published::NoMatchingSubscribers);
+
+    let wanted = |number: usize| filter(&format!("device/{number}"));
+    let codes = within("a SUBACK", worker.session.subscribe((0..2500).map(wanted).collect())).await;
+    assert_eq!(codes, [vec![ReasonCode::GrantedQos1; 2400], vec![ReasonCode::QuotaExceeded; 100]].concat());
+    assert_eq!(receive(&mut worker).await.0, "retained");
+    let published = publisher.session.publish(message("device/2398", "live"), None);
+    assert_eq!(within("a PUBACK", published).await, Published::Accepted);
+    assert_eq!(receive(&mut worker).await.0, "live");
+
+    let filters = (1..2500).map(|number| wanted(number).filter).collect();
+    let codes = within("an UNSUBACK", worker.session.unsubscribe(filters)).await;
+    assert_eq!(codes, [vec![ReasonCode::Success; 2399], vec![ReasonCode::NoSubscriptionExisted; 100]].concat());
+}

@@ -206,3 +206,52 @@ fn sessions_that_have_ended_leave_no_memory_behind() {
     let capacities = [shard.state.clients.capacity(), shard.state.durable_by_user.capacity()];
     assert!(capacities.iter().all(|capacity| *capacity <= 256), "{capacities:?}");
 }
+
+/// Applies an operation that changes hundreds of rows, and compares them with its estimated work.
+fn assert_estimated(shard: &mut Shard, operation: Operation) {
+    let work = shard.state.work(&operation);
+    let (changes, _) = shard.cost(vec![operation]);
+    assert!(changes >= 300 && (changes / 3..=changes * 5).contains(&work), "{work} for {changes} changes");
+}
+
+#[test]
+fn the_work_of_a_message_grows_with_its_sessions() {
+    let mut shard = Shard::upgraded();
+    for connection in 1..=300 {
+        let owner = shard.claim(&connection.to_string(), 60, connection).owner;
+        shard.subscribe(&connection.to_string(), owner, "all/#", QoS::AtLeastOnce);
+    }
+    assert_eq!(shard.state.work(&Operation::Enqueue(message(1, "other"))), 1);
+    assert_estimated(&mut shard, Operation::Enqueue(message(1, "all/a")));
+}
+
+#[test]
+fn the_work_of_an_operation_grows_with_the_subscriptions_and_messages_that_it_changes() {
+    let mut shard = Shard { time: 1, ..Shard::upgraded() };
+    let (client, owner) = (|| Box::<str>::from("c"), shard.claim_roomy(1));
+    let filters = |numbers: std::ops::Range<u32>| numbers.map(|number| Box::<str>::from(number.to_string()));
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let wanted = |filter| Subscription { filter, options, retained: WantRetained::Always };
+    let subscriptions = filters(0..900).map(wanted).collect();
+    assert_estimated(&mut shard, Operation::Subscribe { client: client(), owner, subscriptions });
+    assert_estimated(
+        &mut shard,
+        Operation::Unsubscribe { client: client(), owner, filters: filters(1..400).collect() },
+    );
+
+    let publication = Publication { retained_index: Some(1), ..publication("0", String::new()) };
+    let retained = Operation::Enqueue(Enqueue { sender: sender(9, 1), publication });
+    assert!(shard.state.work(&retained) > 500, "it is compared with each filter that awaits retained messages");
+    (0..500).for_each(|_| drop(shard.publish("0")));
+    assert_estimated(&mut shard, Operation::Acknowledge { client: client(), owner, ranges: vec![range(0, 499)] });
+
+    let Operation::Claim(again) = claim("c", 60, 2) else { unreachable!() };
+    let ends = [
+        Operation::End(End { client: client(), owner, expiry: Some(0), drop_will: true }),
+        Operation::Expire { client: client(), owner },
+        Operation::Withdraw { client: client(), holder: again.holder() },
+    ];
+    let clean_start = Operation::Claim(Claim { clean_start: true, ..again });
+    assert_eq!(ends.map(|end| shard.state.work(&end)), [shard.state.work(&clean_start); 3]);
+    assert_estimated(&mut shard, clean_start);
+}

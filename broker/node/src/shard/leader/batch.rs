@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use covey_core::shard::{Entry, Operation, Outcome, QueueLimits};
+use covey_core::shard::{ENTRY_WORK, Entry, Operation, Outcome, QueueLimits, ShardState};
 use covey_raft::Pipeline;
 use covey_types::OwnerEpoch;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::retained::{Rest, Size};
@@ -130,12 +131,12 @@ impl Batch {
     }
 
     /// Proposes entries from the queue, as far as the pipeline allows.
-    pub(super) fn propose(&mut self, pipeline: &Pipeline) {
+    pub(super) fn propose(&mut self, pipeline: &Pipeline, state: &Mutex<ShardState>) {
         while self.is_due {
             if self.in_flight.len() >= if self.is_full() { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM } {
                 return;
             }
-            let (operations, waiters) = self.take_entry();
+            let (operations, waiters) = self.take_entry(&state.lock());
             let entry = Entry { time: self.time(), operations }.encode();
             self.proposed.push_back(Instant::now());
             let proposed = pipeline.propose(entry);
@@ -147,12 +148,14 @@ impl Batch {
         }
     }
 
-    /// Takes the operations of one entry from the queue.
-    fn take_entry(&mut self) -> (Vec<Operation>, Vec<Waiter>) {
-        let (mut operations, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
+    /// Takes the operations of one entry from the queue. Their work is estimated by the applied state, without the entries in flight.
+    fn take_entry(&mut self, state: &ShardState) -> (Vec<Operation>, Vec<Waiter>) {
+        let (mut operations, mut waiters, mut bytes, mut work) = (Vec::new(), Vec::new(), 0, 0);
         while operations.len() < MAX_OPERATIONS
-            && let Some((operation, waiter, size)) =
-                self.queue.pop_front_if(|(.., size)| bytes == 0 || bytes + *size <= MAX_BYTES)
+            && let Some((operation, waiter, size)) = self.queue.pop_front_if(|(operation, _, size)| {
+                work += state.work(operation);
+                operations.is_empty() || (bytes + *size <= MAX_BYTES && work <= ENTRY_WORK)
+            })
         {
             bytes += size;
             operations.push(operation);
@@ -205,13 +208,13 @@ mod tests {
         batch.push(Operation::Sweep, Waiter::None);
         batch.defer(done.clone(), Waiter::None);
         assert!(batch.is_due());
-        assert_eq!(batch.take_entry().0, [done.clone(), Operation::Sweep, done.clone()]);
+        assert_eq!(batch.take_entry(&ShardState::default()).0, [done.clone(), Operation::Sweep, done.clone()]);
         batch.flush();
         assert!(!batch.is_due(), "there is nothing to flush");
         (1..MAX_OPERATIONS).for_each(|_| batch.defer(done.clone(), Waiter::None));
         assert!(!batch.is_due());
         batch.defer(done.clone(), Waiter::None);
-        assert!(batch.is_due() && batch.take_entry().0.len() == MAX_OPERATIONS);
+        assert!(batch.is_due() && batch.take_entry(&ShardState::default()).0.len() == MAX_OPERATIONS);
         batch.defer(done, Waiter::None);
         batch.flush();
         assert!(batch.is_due());
@@ -224,6 +227,16 @@ mod tests {
         let empty_slice = Operation::DeliverRetained { client, owner, filter, messages: Vec::new(), last: true };
         (0..20).for_each(|_| batch.push(empty_slice.clone(), Waiter::None));
         (0..2).for_each(|_| batch.push_with_outcome(Operation::Sweep, Waiter::None, MAX_BYTES));
-        assert_eq!([(); 5].map(|()| batch.take_entry().0.len()), [17, 3, 1, 1, 0]);
+        assert_eq!([(); 5].map(|()| batch.take_entry(&ShardState::default()).0.len()), [17, 3, 1, 1, 0]);
+    }
+
+    #[test]
+    fn an_entry_is_bounded_by_its_work_and_takes_one_operation_of_any_size() {
+        let mut batch = Batch::new(0);
+        for count in [500, 500, 500, 5000, 1, 1] {
+            let (client, owner, filters) = ("c".into(), OwnerEpoch::FIRST, vec!["a".into(); count]);
+            batch.push(Operation::Unsubscribe { client, owner, filters }, Waiter::None);
+        }
+        assert_eq!([(); 5].map(|()| batch.take_entry(&ShardState::default()).0.len()), [2, 1, 1, 2, 0]);
     }
 }

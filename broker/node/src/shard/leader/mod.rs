@@ -257,7 +257,7 @@ impl Leader {
         }
         self.update_level(term);
         self.update_limits(term);
-        term.batch.propose(&term.pipeline);
+        term.batch.propose(&term.pipeline, &self.replica.state);
     }
 
     fn resume_deliveries(&self, term: &mut Term) {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{Session, SessionId, ShardState};
+use covey_core::shard::{ENTRY_WORK, Session, SessionId, ShardState};
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 
@@ -203,9 +203,10 @@ impl Deliveries {
     pub(super) fn take_acknowledged(
         &mut self,
     ) -> impl Iterator<Item = (Box<str>, OwnerEpoch, Vec<(InboxSeq, InboxSeq)>)> + use<> {
-        std::mem::take(&mut self.acknowledged).into_iter().map(|((client, owner), mut sequences)| {
+        std::mem::take(&mut self.acknowledged).into_iter().flat_map(|((client, owner), mut sequences)| {
             sequences.sort_unstable();
-            (client, owner, ranges(&sequences))
+            // A client that drains a backlog acknowledges more at a time than an entry should remove.
+            sequences.chunks(ENTRY_WORK).map(|part| (client.clone(), owner, ranges(part))).collect::<Vec<_>>()
         })
     }
 

@@ -277,3 +277,15 @@ fn numbers_become_ranges() {
     assert_eq!(merged, [(1, 3), (7, 7), (9, 10)]);
     assert_eq!(ranges(&[]), []);
 }
+
+#[test]
+fn the_acknowledgements_of_a_backlog_are_committed_in_parts() {
+    let mut world = World::new(100);
+    let mut sent = world.publish(10_000, None);
+    while !sent.is_empty() {
+        sent = world.acknowledge(&sent);
+    }
+    let parts: Vec<_> = world.deliveries.take_acknowledged().flat_map(|(.., ranges)| ranges).collect();
+    let range = |(low, high)| (InboxSeq::new(low), InboxSeq::new(high));
+    assert_eq!(parts, [(0, 4095), (4096, 8191), (8192, 9999)].map(range));
+}

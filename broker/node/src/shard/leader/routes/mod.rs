@@ -8,6 +8,7 @@
 //! is back.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use covey_codec::QoS;
@@ -40,9 +41,8 @@ pub(super) struct Waiting {
     pub(super) retained: Vec<(Box<str>, OwnerEpoch, Box<str>)>,
 }
 
-/// Charged bytes of routes from which a change is full: a few thousand short filters, or under 1 MiB of text. An entry above the limit
-/// between nodes could never be replicated, and would stop the meta group.
-const MAX_CHANGE_BYTES: u64 = 4 << 20;
+/// Charged bytes of routes from which a change is full: about 500 short filters. While a node applies a change, it routes no publish.
+const MAX_CHANGE_BYTES: u64 = 512 << 10;
 
 /// A completed step of publishing.
 pub(super) enum Step {
@@ -78,7 +78,7 @@ pub(super) struct Routes {
     confirmed: HashMap<Box<str>, QoS>,
     /// Filters whose route may differ from `published`.
     dirty: BTreeSet<Box<str>>,
-    /// First filter that did not fit into the last change. The next one begins with it, so that no filter waits for ever.
+    /// Filter with which the last change was full. The next one begins behind it, so that every filter gets its turn.
     full_at: Box<str>,
     /// SUBSCRIBEs that wait for confirmations.
     waiting: Vec<Waiting>,
@@ -227,17 +227,19 @@ impl Routes {
     /// Takes the next routes that differ from meta, as many as fit into one entry.
     fn take_changes(&mut self, state: &ShardState) -> Changes {
         let (mut changes, mut bytes) = (Changes::new(), 0);
-        let mut later = self.dirty.split_off(&std::mem::take(&mut self.full_at));
-        while let Some(filter) = later.pop_first().or_else(|| self.dirty.pop_first()) {
-            if bytes >= MAX_CHANGE_BYTES {
-                self.full_at.clone_from(&filter);
-                self.dirty.insert(filter);
-                self.dirty.append(&mut later);
-                break;
-            }
-            let wanted = state.route_qos(&filter);
-            if wanted != self.published.get(&filter).map(|published| published.qos) {
+        // Behind that filter, and then from the beginning.
+        for start in [Bound::Excluded(std::mem::take(&mut self.full_at)), Bound::Unbounded] {
+            for filter in self.dirty.extract_if((start, Bound::Unbounded), |_| true) {
+                let wanted = state.route_qos(&filter);
+                if wanted == self.published.get(&filter).map(|published| published.qos) {
+                    continue;
+                }
                 bytes += route_bytes(&filter);
+                if bytes >= MAX_CHANGE_BYTES {
+                    self.full_at.clone_from(&filter);
+                    changes.push((filter, wanted));
+                    return changes;
+                }
                 changes.push((filter, wanted));
             }
         }

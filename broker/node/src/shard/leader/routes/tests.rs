@@ -327,5 +327,25 @@ fn removed_routes_leave_no_memory_behind() {
     assert_eq!(shard.routes.confirmed.len(), 2000);
     filters().for_each(|filter| shard.routes.touch(filter));
     shard.advance();
-    assert_eq!(shard.routes.confirmed.capacity(), 0);
+    while !shard.world.proposed.lock().is_empty() {
+        shard.commit();
+    }
+    assert!(shard.routes.confirmed.is_empty() && shard.routes.confirmed.capacity() <= 256);
+}
+
+#[test]
+fn filters_that_change_again_and_again_do_not_keep_later_ones_waiting() {
+    let mut shard = Shard::led(&World::new(), 0);
+    shard.commit();
+    let filters: Changes = (0..2000).map(|number| (format!("{number:04}").into(), Some(QoS::AtLeastOnce))).collect();
+    // No subscription has these routes, so each change removes some. Nothing notes that, and they are due again.
+    shard.routes.note_published(1, &filters);
+    let mut taken = BTreeSet::new();
+    for _ in 0..4 {
+        filters.iter().for_each(|(filter, _)| shard.routes.touch(filter.clone()));
+        let changes = shard.routes.take_changes(&shard.state);
+        assert!((500..1000).contains(&changes.len()), "{}", changes.len());
+        taken.extend(changes.into_iter().map(|(filter, _)| filter));
+    }
+    assert_eq!(taken.len(), 2000);
 }

@@ -1,0 +1,148 @@
+//! Measures the longest apply of a shard under the loads that are most work for their size.
+//!
+//! `cargo run --release -p covey-core --example apply_bench`
+//!
+//! Each load is applied in two ways: in entries that only their number of operations bounds, and in entries that
+//! [`ShardState::work`] bounds too, as a leader makes them.
+
+#![expect(clippy::unwrap_used, clippy::print_stdout, clippy::disallowed_types, reason = "a measurement, not a product")]
+
+use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use covey_codec::QoS;
+use covey_core::shard::{
+    BOUNDED_ENTRIES, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
+    SenderSeq, ShardState, Subscription, WantRetained,
+};
+use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
+
+/// Most operations that a leader puts into an entry.
+const MAX_OPERATIONS: usize = 256;
+const NODE: NodeId = NodeId::new(1);
+
+/// Changes of rows by key, as a node collects them for a checkpoint.
+#[derive(Default)]
+struct Collected(HashMap<Vec<u8>, Option<Vec<u8>>>);
+
+impl covey_core::Rows for Collected {
+    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.put(key, value);
+    }
+
+    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.0.insert(key, Some(value));
+    }
+
+    fn delete(&mut self, key: Vec<u8>) {
+        self.0.insert(key, None);
+    }
+}
+
+/// Applies the operations, and returns the times of the longest entry and of all.
+fn apply(state: &mut ShardState, operations: Vec<Operation>, most_work: usize) -> (Duration, Duration) {
+    let (mut queue, mut longest, mut all) = (VecDeque::from(operations), Duration::ZERO, Duration::ZERO);
+    while !queue.is_empty() {
+        let sums = queue.iter().take(MAX_OPERATIONS).scan(0, |sum, operation| {
+            *sum += state.work(operation);
+            Some(*sum)
+        });
+        let count = sums.take_while(|sum| *sum <= most_work).count().max(1);
+        let (entry, mut rows) = (Entry { time: 1, operations: queue.drain(..count).collect() }, Collected::default());
+        let begin = Instant::now();
+        state.apply(entry, &mut rows);
+        (longest, all) = (longest.max(begin.elapsed()), all + begin.elapsed());
+        state.take_effects();
+    }
+    (longest, all)
+}
+
+/// Returns claims with Clean Start for this many clients. The first of a shard get the owner epochs from 1 on.
+fn claims(clients: u64, first_connection: u64) -> Vec<Operation> {
+    let claim = |client: u64| Claim {
+        client: client.to_string().into(),
+        principal: "user".into(),
+        node: NODE,
+        epoch: NodeEpoch::FIRST,
+        connection: ConnectionId::new(first_connection + client),
+        clean_start: true,
+        expiry: 3600,
+        will: None,
+        limits: Limits { messages: 100_000, bytes: 64 << 20, subscriptions: 10_000 },
+    };
+    (1..=clients).map(claim).map(Operation::Claim).collect()
+}
+
+/// Returns the operations by which each client subscribes to its filters, at most `part` at a time.
+fn subscribes(clients: u64, part: usize, filters: impl Fn(u64) -> Vec<String>) -> Vec<Operation> {
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let wanted =
+        |filter: &String| Subscription { filter: filter.as_str().into(), options, retained: WantRetained::Always };
+    let mut operations = Vec::new();
+    for client in 1..=clients {
+        operations.extend(filters(client).chunks(part).map(|part| Operation::Subscribe {
+            client: client.to_string().into(),
+            owner: OwnerEpoch::new(client),
+            subscriptions: part.iter().map(wanted).collect(),
+        }));
+    }
+    operations
+}
+
+fn ten_thousand_filters(client: u64) -> Vec<String> {
+    (0..10_000).map(|number| format!("site/{client}/{number}/+/x")).collect()
+}
+
+fn messages(count: u64, topic: &str, retained_index: Option<u64>) -> Vec<Operation> {
+    let publication = Publication {
+        topic: topic.into(),
+        qos: QoS::AtLeastOnce,
+        retain: retained_index.is_some(),
+        publisher: None,
+        expiry: None,
+        retained_index,
+        once: None,
+        body: vec![0; 256].into(),
+    };
+    let sender = |number| SenderSeq { node: NODE, epoch: NodeEpoch::FIRST, number, floor: 0 };
+    (1..=count)
+        .map(|number| Operation::Enqueue(Enqueue { sender: sender(number), publication: publication.clone() }))
+        .collect()
+}
+
+/// Prints the medians of five rounds. `load` gets the most filters of an operation, and returns what prepares the shard and what is measured.
+fn measure(what: &str, load: impl Fn(usize) -> (Vec<Vec<Operation>>, Vec<Operation>)) {
+    let [by_count, by_work] =
+        [(usize::MAX, usize::MAX), (FILTERS_PER_OPERATION, ENTRY_WORK)].map(|(part, most_work)| {
+            let mut rounds: [_; 5] = std::array::from_fn(|_| {
+                let (mut state, (preparation, measured)) = (ShardState::default(), load(part));
+                apply(&mut state, vec![Operation::Upgrade { level: BOUNDED_ENTRIES }], ENTRY_WORK);
+                apply(&mut state, preparation.concat(), ENTRY_WORK);
+                apply(&mut state, measured, most_work)
+            });
+            rounds.sort_unstable();
+            let (longest, all) = rounds.get(2).unwrap();
+            format!("{longest:.1?} of {all:.1?}")
+        });
+    println!("| {what} | {by_count} | {by_work} |");
+}
+
+fn main() {
+    println!("| Load of one shard | Longest entry, by count | By work |\n|---|---:|---:|");
+    let broadcast = |sessions, count| {
+        (vec![claims(sessions, 0), subscribes(sessions, 1, |_| vec!["all".into()])], messages(count, "all", None))
+    };
+    measure("256 messages for 1,250 sessions", |_| broadcast(1250, 256));
+    measure("32 messages for 12,500 sessions", |_| broadcast(12_500, 32));
+    measure("3 sessions subscribe to 10,000 filters each", |part| {
+        (vec![claims(3, 0)], subscribes(3, part, ten_thousand_filters))
+    });
+    let subscribed = |part| vec![claims(3, 0), subscribes(3, part, ten_thousand_filters)];
+    measure("these sessions end", |part| (subscribed(part), claims(3, 3)));
+    measure("256 retained messages for one of them, which awaits others", |part| {
+        (subscribed(part), messages(256, "site/1/0/a/x", Some(1)))
+    });
+    measure("the node of 12,500 sessions is down", |_| {
+        (vec![claims(12_500, 0)], vec![Operation::NodeDown { node: NODE, epoch: NodeEpoch::FIRST }])
+    });
+}

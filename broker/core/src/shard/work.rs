@@ -1,0 +1,68 @@
+//! Estimates the work of applying an operation, by which the leader bounds an entry (docs/adr/0038-work-of-an-entry.md).
+//!
+//! A few bytes can be much work: a message for thousands of sessions, or the end of a session with thousands of subscriptions. A
+//! replica applies an entry in one go, with the state locked, on a thread that also serves clients and peers.
+
+use super::command::{Claim, End, Enqueue, Operation, Publication};
+use super::state::ShardState;
+use crate::topic::Name;
+
+/// Work from which an entry takes no further operation. A unit is that of queueing a message for one session, under a microsecond.
+pub const ENTRY_WORK: usize = 4096;
+/// Work of adding or removing a subscription.
+const SUBSCRIPTION_WORK: usize = 4;
+/// Most filters that an operation should add or remove. Its proposer splits a longer list.
+pub const FILTERS_PER_OPERATION: usize = ENTRY_WORK / SUBSCRIPTION_WORK;
+
+impl ShardState {
+    /// Estimates the work of applying the operation to this state, in the units of [`ENTRY_WORK`].
+    pub fn work(&self, operation: &Operation) -> usize {
+        let subscriptions_of =
+            |client| self.session_of(client).map_or(0, |(_, session)| session.profile.subscriptions.len());
+        1 + match operation {
+            Operation::Enqueue(Enqueue { publication, .. }) => self.matching_work(publication),
+            Operation::Subscribe { subscriptions, .. } => SUBSCRIPTION_WORK * subscriptions.len(),
+            Operation::Unsubscribe { filters, .. } => SUBSCRIPTION_WORK * filters.len(),
+            // Each of them may end the session.
+            Operation::Claim(Claim { client, .. })
+            | Operation::End(End { client, .. })
+            | Operation::Expire { client, .. }
+            | Operation::Withdraw { client, .. } => SUBSCRIPTION_WORK * subscriptions_of(client),
+            Operation::Acknowledge { ranges, .. } => {
+                let counts = ranges.iter().map(|(low, high)| high.since(*low).min(ENTRY_WORK as u64) + 1);
+                usize::try_from(counts.sum::<u64>()).unwrap_or(ENTRY_WORK)
+            }
+            Operation::AcknowledgeShared { sequences, .. } | Operation::DropExpired { sequences, .. } => {
+                sequences.len()
+            }
+            Operation::DeliverRetained { messages, .. } => messages.len(),
+            // They look at all sessions, or at all keys.
+            Operation::NodeDown { .. } | Operation::ForgetKeys { .. } => ENTRY_WORK,
+            Operation::Pubrec { .. }
+            | Operation::BeginQos2 { .. }
+            | Operation::Release { .. }
+            | Operation::WillDue { .. }
+            | Operation::WillDone { .. }
+            | Operation::Join(_)
+            | Operation::Leave { .. }
+            | Operation::Dismiss { .. }
+            | Operation::HasSubscription { .. }
+            | Operation::Upgrade { .. }
+            | Operation::Sweep
+            | Operation::LimitSubscriptions { .. }
+            | Operation::LimitQueues(_) => 0,
+        }
+    }
+
+    /// Counts the subscriptions that match a message. A retained one is also compared with each subscription of their sessions
+    /// that awaits retained messages.
+    fn matching_work(&self, message: &Publication) -> usize {
+        let Ok(name) = message.topic.parse::<Name>() else { return 0 };
+        let mut work = 0;
+        self.tree.matches(&name, |id, _| {
+            let session = message.retained_index.and_then(|_| self.sessions.get(id));
+            work += 1 + session.map_or(0, |session| session.awaiting.len());
+        });
+        work
+    }
+}
