@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use covey_codec::QoS;
 use covey_core::shard::{
-    BOUNDED_ENTRIES, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
-    SenderSeq, ShardState, Subscription, WantRetained,
+    Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
+    SWEPT_SUBSCRIPTIONS, SenderSeq, ShardState, Subscription, WantRetained,
 };
 use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
 
@@ -42,12 +42,12 @@ impl covey_core::Rows for Collected {
 /// Applies the operations, and returns the times of the longest entry and of all.
 fn apply(state: &mut ShardState, operations: Vec<Operation>, most_work: usize) -> (Duration, Duration) {
     let (mut queue, mut longest, mut all) = (VecDeque::from(operations), Duration::ZERO, Duration::ZERO);
-    while !queue.is_empty() {
+    while !queue.is_empty() || state.needs_sweep() {
         let sums = queue.iter().take(MAX_OPERATIONS).scan(0, |sum, operation| {
             *sum += state.work(operation);
             Some(*sum)
         });
-        let count = sums.take_while(|sum| *sum <= most_work).count().max(1);
+        let count = sums.take_while(|sum| *sum <= most_work).count().max(1).min(queue.len());
         let (entry, mut rows) = (Entry { time: 1, operations: queue.drain(..count).collect() }, Collected::default());
         let begin = Instant::now();
         state.apply(entry, &mut rows);
@@ -116,7 +116,7 @@ fn measure(what: &str, load: impl Fn(usize) -> (Vec<Vec<Operation>>, Vec<Operati
         [(usize::MAX, usize::MAX), (FILTERS_PER_OPERATION, ENTRY_WORK)].map(|(part, most_work)| {
             let mut rounds: [_; 5] = std::array::from_fn(|_| {
                 let (mut state, (preparation, measured)) = (ShardState::default(), load(part));
-                apply(&mut state, vec![Operation::Upgrade { level: BOUNDED_ENTRIES }], ENTRY_WORK);
+                apply(&mut state, vec![Operation::Upgrade { level: SWEPT_SUBSCRIPTIONS }], ENTRY_WORK);
                 apply(&mut state, preparation.concat(), ENTRY_WORK);
                 apply(&mut state, measured, most_work)
             });

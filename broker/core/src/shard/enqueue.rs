@@ -115,7 +115,7 @@ impl ShardState {
     /// Returns the sessions and shares with a match at QoS 1 or 2, each once.
     fn matching(&mut self, message: &Publication) -> BTreeMap<SessionId, Match> {
         let Ok(name) = message.topic.parse::<Name>() else { return BTreeMap::new() };
-        let mut matches = subscriptions::matching(&self.tree, &name, |id| self.is_of(id, message.publisher.as_deref()));
+        let mut matches = self.subscribers(&name, message.publisher.as_deref());
         // QoS 0 is not logged: those subscriptions are served by `qos0_matches`.
         matches.retain(|_, matched| matched.qos.min(message.qos) > QoS::AtMostOnce);
         if let Some(index) = message.retained_index {
@@ -249,11 +249,20 @@ impl ShardState {
         mut visit: impl FnMut(SessionId, bool, &[u32]),
     ) {
         let Ok(name) = topic.parse::<Name>() else { return };
-        for (id, matched) in subscriptions::matching(&self.tree, &name, |id| self.is_of(id, publisher)) {
+        for (id, matched) in self.subscribers(&name, publisher) {
             if !self.is_offline(id) && (receivers == Qos0Receivers::All || matched.qos == QoS::AtMostOnce) {
                 visit(id, matched.retain_as_published, &matched.identifiers);
             }
         }
+    }
+
+    /// Returns the sessions and shares with a matching subscription. `publisher` is the client id for No Local.
+    fn subscribers(&self, name: &Name, publisher: Option<&str>) -> BTreeMap<SessionId, Match> {
+        let mut matches = subscriptions::matching(&self.tree, name, |id| self.is_of(id, publisher));
+        for ended in self.discarded_subscriptions.keys() {
+            matches.remove(ended);
+        }
+        matches
     }
 
     /// Returns whether the session has no holder; `false` for a share.

@@ -38,7 +38,7 @@ pub use quota::QueueLimits;
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};
-pub use sweep::BOUNDED_ENTRIES;
+pub use sweep::{BOUNDED_ENTRIES, SWEPT_SUBSCRIPTIONS};
 pub use work::{ENTRY_WORK, FILTERS_PER_OPERATION};
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ use super::command::Will;
 use super::session::{Awaited, Awaiting, Counters, Inbox, Profile, Receiving, Session, SessionId, Slot};
 use super::session::{StoredSubscription, subscription_key};
 use super::state::{Dirty, Header, Sender, ShardState, matched};
+use super::sweep::SWEPT_SUBSCRIPTIONS;
 use crate::rows::{self, Rows, Unreadable};
 use crate::subscriptions::subscription_bytes;
 
@@ -75,11 +76,21 @@ impl ShardState {
                 Some(session) if self.has_bounded_entries() && !session.is_packed => {
                     session.write_subscription(id, &filter, rows);
                 }
-                None if self.has_bounded_entries() => rows.delete(subscription_key(id, &filter)),
+                None if self.has_bounded_entries() => self.write_discarded_subscription(id, &filter, rows),
                 _ => drop(packed.insert(id)),
             }
         }
         packed
+    }
+
+    /// Deletes the row of a subscription whose session has ended. One that is still to be swept needs its row, even if the same entry
+    /// has added it.
+    fn write_discarded_subscription(&self, id: SessionId, filter: &str, rows: &mut dyn Rows) {
+        let key = subscription_key(id, filter);
+        match self.discarded_subscriptions.get(&id).and_then(|left| left.get(filter)) {
+            Some(options) => rows.put(key, rows::encode::<StoredSubscription>(&(*options, None))),
+            None => rows.delete(key),
+        }
     }
 
     fn write_profile(&mut self, id: SessionId, rows: &mut dyn Rows) {
@@ -110,7 +121,8 @@ impl ShardState {
     ///
     /// # Errors
     /// Returns [`Unreadable`] for a row of an unknown kind, a value that cannot be decoded, or a row of a session that
-    /// is missing. From format level 4 on, slots without a session are those that are still to be swept.
+    /// is missing. From format level 4 on, slots without a session are those that are still to be swept, and from level 6 on such
+    /// subscriptions too.
     pub fn restore(stored: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> Result<Self, Unreadable> {
         let mut state = Self::default();
         let mut later: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
@@ -136,6 +148,9 @@ impl ShardState {
         }
         if !state.discarded.is_empty() && !state.has_bounded_entries() {
             return Err(Unreadable { kind: 'i' });
+        }
+        if !state.discarded_subscriptions.is_empty() && state.format_level < SWEPT_SUBSCRIPTIONS {
+            return Err(Unreadable { kind: 'u' });
         }
         state.bodies.finish_restoring();
         state.find_abandoned();
@@ -171,10 +186,13 @@ impl ShardState {
         let split = |(head, filter)| Some((rows::numbers(head)?, std::str::from_utf8(filter).ok()?));
         let ([id], filter) = key.split_at_checked(9).and_then(split).ok_or(Unreadable { kind: 'u' })?;
         let (options, awaited): StoredSubscription = rows::decode(b'u', value)?;
-        let session = self.session_mut(id, b'u')?;
-        session.profile.subscriptions.insert(filter.into(), options);
-        session.filter_bytes += filter.len();
-        session.awaiting.extend(awaited.map(|(live, after)| (filter.into(), Awaited { live, after })));
+        if let Some(session) = self.sessions.get_mut(&id) {
+            session.profile.subscriptions.insert(filter.into(), options);
+            session.filter_bytes += filter.len();
+            session.awaiting.extend(awaited.map(|(live, after)| (filter.into(), Awaited { live, after })));
+        } else {
+            self.discarded_subscriptions.entry(id).or_default().insert(filter.into(), options);
+        }
         self.subscription_bytes += subscription_bytes(filter);
         if let Some(parsed) = matched(filter).map_err(|_| Unreadable { kind: 'u' })? {
             self.match_filter(id, &parsed, options);

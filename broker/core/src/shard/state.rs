@@ -113,6 +113,9 @@ pub struct ShardState {
     pub(super) will_bytes: u64,
     /// Inboxes of removed sessions and shares whose slots are still to be deleted; none is empty.
     pub(super) discarded: BTreeMap<SessionId, Inbox>,
+    /// Subscriptions of removed sessions that are still to be deleted; no map is empty. They are still in `tree` and `filters`, and
+    /// still charged, but match no message.
+    pub(super) discarded_subscriptions: BTreeMap<SessionId, BTreeMap<Box<str>, Options>>,
     /// Sessions that are still held under an epoch that has ended.
     pub(super) abandoned: BTreeSet<SessionId>,
     /// Effects since the last `take_effects`.
@@ -279,11 +282,7 @@ impl ShardState {
         self.durable_by_user.shrink_if_sparse();
         self.queue_will(session.profile.will.take(), rows);
         self.discard(id, session.inbox);
-        for (filter, options) in session.profile.subscriptions {
-            self.forget_filter(id, &filter, options.qos);
-            self.subscription_bytes -= subscription_bytes(&filter);
-            self.dirty.subscriptions.insert((id, filter));
-        }
+        self.discard_subscriptions(id, session.profile.subscriptions, session.is_packed);
         for kind in [b's', b'n', b'q', b'a'] {
             rows.delete(rows::key(kind, &[id]));
         }
@@ -313,6 +312,13 @@ impl ShardState {
             }
         }
         self.effects.push(Effect::Route(filter.into()));
+    }
+
+    /// Releases a subscription that was taken from its session, and deletes its row.
+    pub(super) fn forget_subscription(&mut self, id: SessionId, filter: Box<str>, qos: QoS) {
+        self.forget_filter(id, &filter, qos);
+        self.subscription_bytes -= subscription_bytes(&filter);
+        self.dirty.subscriptions.insert((id, filter));
     }
 
     fn subscribe(&mut self, client: &str, owner: OwnerEpoch, subscriptions: &[Subscription]) -> Outcome {
@@ -367,9 +373,7 @@ impl ShardState {
                 Some(former)
             });
             if let Some(options) = former {
-                self.forget_filter(id, filter, options.qos);
-                self.subscription_bytes -= subscription_bytes(filter);
-                self.dirty.subscriptions.insert((id, filter.clone()));
+                self.forget_subscription(id, filter.clone(), options.qos);
             }
             existed.push(former.is_some());
         }

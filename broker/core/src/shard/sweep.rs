@@ -1,14 +1,22 @@
-//! Work that is too much for one entry: the queue of a session that has ended, and the sessions of a node that is down.
+//! Work that is too much for one entry: the queue and the subscriptions of a session that has ended, and the sessions of a node that is down.
 //!
 //! An operation only notes such work, and each entry ends with a bounded part of it. The notes have no rows of their own:
-//! slots without an inbox, and holders whose epoch has ended, are recognised when the state is restored.
+//! slots and subscriptions without a session, and holders whose epoch has ended, are recognised when the state is restored.
+
+use std::collections::BTreeMap;
 
 use super::session::{Inbox, SessionId};
 use super::state::ShardState;
 use crate::rows::Rows;
+use crate::subscriptions::Options;
 
 /// Format level from which the work of an entry is bounded: it is swept, and each subscription has a row of its own.
 pub const BOUNDED_ENTRIES: u32 = 4;
+/// Format level from which the subscriptions of a session that has ended are swept, if they are many.
+pub const SWEPT_SUBSCRIPTIONS: u32 = 6;
+/// Most subscriptions that go at once with their session, and that one entry sweeps. It is not below what an entry adds
+/// ([`FILTERS_PER_OPERATION`](super::FILTERS_PER_OPERATION)), so a client that begins again finds the room of its former subscriptions.
+const SUBSCRIPTIONS_PER_ENTRY: usize = 1024;
 /// Most slots that one entry removes from discarded inboxes.
 const SLOTS_PER_ENTRY: usize = 1000;
 /// Most abandoned sessions that one entry ends.
@@ -17,7 +25,7 @@ const SESSIONS_PER_ENTRY: usize = 250;
 impl ShardState {
     /// Returns whether work is left, so that the leader has to propose another entry.
     pub fn needs_sweep(&self) -> bool {
-        !self.discarded.is_empty() || !self.abandoned.is_empty()
+        !self.discarded.is_empty() || !self.discarded_subscriptions.is_empty() || !self.abandoned.is_empty()
     }
 
     pub(super) fn has_bounded_entries(&self) -> bool {
@@ -28,6 +36,36 @@ impl ShardState {
     pub(super) fn discard(&mut self, id: SessionId, inbox: Inbox) {
         if !inbox.is_empty() {
             self.discarded.insert(id, inbox);
+        }
+    }
+
+    /// Removes the subscriptions of a session that was removed, or notes them if they are many. `is_packed` tells that they have no rows
+    /// of their own, from which a note could be restored.
+    pub(super) fn discard_subscriptions(
+        &mut self,
+        id: SessionId,
+        subscriptions: BTreeMap<Box<str>, Options>,
+        is_packed: bool,
+    ) {
+        if subscriptions.len() > SUBSCRIPTIONS_PER_ENTRY && self.format_level >= SWEPT_SUBSCRIPTIONS && !is_packed {
+            self.discarded_subscriptions.insert(id, subscriptions);
+            return;
+        }
+        for (filter, options) in subscriptions {
+            self.forget_subscription(id, filter, options.qos);
+        }
+    }
+
+    fn sweep_subscriptions(&mut self) {
+        for _ in 0..SUBSCRIPTIONS_PER_ENTRY {
+            let Some(mut first) = self.discarded_subscriptions.first_entry() else { return };
+            let (id, subscription) = (*first.key(), first.get_mut().pop_first());
+            if first.get().is_empty() {
+                first.remove();
+            }
+            if let Some((filter, options)) = subscription {
+                self.forget_subscription(id, filter, options.qos);
+            }
         }
     }
 
@@ -51,6 +89,7 @@ impl ShardState {
     /// without an inbox.
     pub(super) fn sweep(&mut self, rows: &mut dyn Rows) {
         self.end_abandoned(SESSIONS_PER_ENTRY, rows);
+        self.sweep_subscriptions();
         let mut left = if self.has_bounded_entries() { SLOTS_PER_ENTRY } else { usize::MAX };
         while left > 0
             && let Some((id, mut inbox)) = self.discarded.pop_first()

@@ -23,7 +23,7 @@ impl ShardState {
             Operation::Enqueue(Enqueue { publication, .. }) => self.matching_work(publication),
             Operation::Subscribe { subscriptions, .. } => SUBSCRIPTION_WORK * subscriptions.len(),
             Operation::Unsubscribe { filters, .. } => SUBSCRIPTION_WORK * filters.len(),
-            // Each of them may end the session.
+            // Each of them may end the session. Many subscriptions are swept, but a claim also copies them into its outcome.
             Operation::Claim(Claim { client, .. })
             | Operation::End(End { client, .. })
             | Operation::Expire { client, .. }

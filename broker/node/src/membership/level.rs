@@ -14,7 +14,7 @@ use super::Membership;
 use crate::network::Reports;
 
 /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 5;
+pub(super) const OWN: u32 = 6;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -37,6 +37,8 @@ impl FormatLevel {
     pub(crate) const BOUNDED_ENTRIES: u32 = covey_core::shard::BOUNDED_ENTRIES;
     /// Shards apply `Operation::LimitQueues`.
     pub(crate) const QUEUE_LIMITS: u32 = 5;
+    /// Shards spread the end of many subscriptions over entries.
+    pub(crate) const SWEPT_SUBSCRIPTIONS: u32 = covey_core::shard::SWEPT_SUBSCRIPTIONS;
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {

@@ -255,3 +255,60 @@ fn the_work_of_an_operation_grows_with_the_subscriptions_and_messages_that_it_ch
     assert_eq!(ends.map(|end| shard.state.work(&end)), [shard.state.work(&clean_start); 3]);
     assert_estimated(&mut shard, clean_start);
 }
+
+/// Returns a SUBSCRIBE of the client `c` to these numbers.
+fn subscribe_numbers(owner: OwnerEpoch, numbers: std::ops::Range<u32>) -> Operation {
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let wanted =
+        |number: u32| Subscription { filter: number.to_string().into(), options, retained: WantRetained::Always };
+    Operation::Subscribe { client: "c".into(), owner, subscriptions: numbers.map(wanted).collect() }
+}
+
+/// Returns a shard at this format level in which the client `c` has 5,000 subscriptions, and the operation that ends its session.
+fn with_many_subscriptions(level: u32) -> (Shard, OwnerEpoch, Operation) {
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level });
+    let owner = shard.claim_roomy(1);
+    shard.apply(subscribe_numbers(owner, 0..5000));
+    (shard, owner, Operation::End(End { client: "c".into(), owner, expiry: Some(0), drop_will: true }))
+}
+
+#[test]
+fn many_subscriptions_are_removed_by_many_entries_and_match_nothing_meanwhile() {
+    let (mut shard, owner, end) = with_many_subscriptions(SWEPT_SUBSCRIPTIONS);
+    // These have no rows yet when their session ends.
+    let (changes, _) = shard.cost(vec![subscribe_numbers(owner, 9000..9010), end]);
+    assert!(changes < 1100 && shard.state.needs_sweep(), "{changes}");
+    assert_eq!(view(&ShardState::restore(shard.rows.clone()).unwrap()), view(&shard.state));
+
+    assert_eq!(shard.publish("999"), Outcome::Enqueued { matched: 0, accepted: 0 });
+    assert!(shard.state.route_qos("999").is_some(), "it is not swept yet");
+    shard.state.qos0_matches("999", None, Qos0Receivers::All, |id, _, _| panic!("session {id} has ended"));
+
+    assert!(sweep(&mut shard, Operation::Sweep, b'u') < 1100);
+    assert!(!shard.state.needs_sweep() && shard.state.tree.is_empty());
+    assert_eq!((shard.state.subscription_bytes(), shard.state.routes().count()), (0, 0));
+}
+
+#[test]
+fn the_sweep_leaves_the_same_filters_of_the_next_session_alone() {
+    let (mut shard, _, end) = with_many_subscriptions(SWEPT_SUBSCRIPTIONS);
+    shard.apply(end);
+    let owner = shard.claim_roomy(2);
+    shard.apply(subscribe_numbers(owner, 999..1000));
+    assert!(shard.state.needs_sweep());
+    (0..3).for_each(|_| drop(shard.apply(Operation::Sweep)));
+    assert_eq!((shard.rows_of(b'u'), shard.state.routes().count()), (1, 1));
+    assert_eq!(shard.publish("999"), Outcome::Enqueued { matched: 1, accepted: 1 });
+}
+
+#[test]
+fn subscriptions_go_at_once_if_an_earlier_version_may_apply_the_entry_or_they_have_no_rows() {
+    let (mut earlier, _, end) = with_many_subscriptions(SWEPT_SUBSCRIPTIONS - 1);
+    let (mut packed, ..) = with_many_subscriptions(BOUNDED_ENTRIES - 1);
+    packed.apply(Operation::Upgrade { level: SWEPT_SUBSCRIPTIONS });
+    for shard in [&mut earlier, &mut packed] {
+        shard.apply(end.clone());
+        assert_eq!((shard.rows_of(b'u'), shard.state.subscription_bytes()), (0, 0));
+    }
+}
