@@ -15,7 +15,7 @@ pub const BOUNDED_ENTRIES: u32 = 4;
 /// Format level from which the subscriptions of a session that has ended are swept, if they are many.
 pub const SWEPT_SUBSCRIPTIONS: u32 = 6;
 /// Most subscriptions that go at once with their session, and that one entry sweeps. It is not below what an entry adds
-/// ([`FILTERS_PER_OPERATION`](super::FILTERS_PER_OPERATION)), so a client that begins again finds the room of its former subscriptions.
+/// ([`FILTERS_PER_OPERATION`](super::FILTERS_PER_OPERATION)), so the sweep keeps up.
 const SUBSCRIPTIONS_PER_ENTRY: usize = 1024;
 /// Most slots that one entry removes from discarded inboxes.
 const SLOTS_PER_ENTRY: usize = 1000;

@@ -3,6 +3,10 @@
 //! A few bytes can be much work: a message for thousands of sessions, or the end of a session with thousands of subscriptions. A
 //! replica applies an entry in one go, with the state locked, on a thread that also serves clients and peers.
 
+use std::collections::BTreeMap;
+
+use covey_codec::QoS;
+
 use super::command::{Claim, End, Enqueue, Operation, Publication};
 use super::state::ShardState;
 use crate::topic::Name;
@@ -11,6 +15,8 @@ use crate::topic::Name;
 pub const ENTRY_WORK: usize = 4096;
 /// Work of adding or removing a subscription.
 const SUBSCRIPTION_WORK: usize = 4;
+/// Sessions whose holder is looked at in one unit of work.
+const LOOKS_PER_WORK: usize = 16;
 /// Most filters that an operation should add or remove. Its proposer splits a longer list.
 pub const FILTERS_PER_OPERATION: usize = ENTRY_WORK / SUBSCRIPTION_WORK;
 
@@ -36,8 +42,9 @@ impl ShardState {
                 sequences.len()
             }
             Operation::DeliverRetained { messages, .. } => messages.len(),
-            // They look at all sessions, or at all keys.
-            Operation::NodeDown { .. } | Operation::ForgetKeys { .. } => ENTRY_WORK,
+            Operation::NodeDown { .. } => self.sessions.len() / LOOKS_PER_WORK,
+            // It removes what a second has added, whatever that is.
+            Operation::ForgetKeys { .. } => ENTRY_WORK,
             Operation::Pubrec { .. }
             | Operation::BeginQos2 { .. }
             | Operation::Release { .. }
@@ -54,15 +61,20 @@ impl ShardState {
         }
     }
 
-    /// Counts the subscriptions that match a message. A retained one is also compared with each subscription of their sessions
-    /// that awaits retained messages.
+    /// Counts the subscriptions that match a message. A retained one that is queued for a connected session is also compared with each
+    /// of its subscriptions that awaits retained messages.
     fn matching_work(&self, message: &Publication) -> usize {
         let Ok(name) = message.topic.parse::<Name>() else { return 0 };
-        let mut work = 0;
-        self.tree.matches(&name, |id, _| {
-            let session = message.retained_index.and_then(|_| self.sessions.get(id));
-            work += 1 + session.map_or(0, |session| session.awaiting.len());
+        let (mut matches, mut awaiting) = (0, BTreeMap::new());
+        self.tree.matches(&name, |id, options| {
+            matches += 1;
+            if message.retained_index.is_some()
+                && options.qos > QoS::AtMostOnce
+                && let Some(session) = self.sessions.get(id).filter(|session| session.profile.holder.is_some())
+            {
+                awaiting.insert(*id, session.awaiting.len());
+            }
         });
-        work
+        matches + awaiting.values().sum::<usize>()
     }
 }

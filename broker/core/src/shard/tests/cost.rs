@@ -312,3 +312,14 @@ fn subscriptions_go_at_once_if_an_earlier_version_may_apply_the_entry_or_they_ha
         assert_eq!((shard.rows_of(b'u'), shard.state.subscription_bytes()), (0, 0));
     }
 }
+
+#[test]
+fn subscriptions_that_await_retained_messages_are_no_work_while_their_session_is_offline() {
+    let (mut shard, owner, _) = with_many_subscriptions(BOUNDED_ENTRIES);
+    shard.subscribe("c", owner, "#", QoS::AtLeastOnce);
+    let publication = Publication { retained_index: Some(1), ..publication("0", String::new()) };
+    let retained = Operation::Enqueue(Enqueue { sender: sender(9, 1), publication });
+    assert_eq!(shard.state.work(&retained), 1 + 2 + 5001, "two filters match, and the session counts once");
+    shard.apply(Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: true }));
+    assert_eq!(shard.state.work(&retained), 1 + 2);
+}

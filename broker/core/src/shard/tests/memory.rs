@@ -93,3 +93,27 @@ fn the_kept_sum_of_the_wills_equals_a_recount() {
         expect_wills(&mut shard, Operation::WillDone { will }, left);
     }
 }
+
+/// The body is not cached, so only its count of references keeps it.
+#[test]
+fn a_body_stays_until_the_last_of_its_offline_sessions_has_acknowledged_it() {
+    for (clients, restarts) in [(1, false), (1, true), (2, false), (2, true), (3, false), (3, true)] {
+        let mut shard = Shard::default();
+        let clients: Vec<String> = (0..clients).map(|number: u8| number.to_string()).collect();
+        for client in &clients {
+            let owner = shard.claim(client, 60, 1).owner;
+            shard.subscribe(client, owner, "a", QoS::AtLeastOnce);
+            shard.apply(Operation::End(End { client: client.as_str().into(), owner, expiry: None, drop_will: true }));
+        }
+        shard.publish("a");
+        for client in &clients {
+            if restarts {
+                shard.state = ShardState::restore(shard.rows.clone()).unwrap();
+            }
+            assert_eq!(shard.bodies(), 1, "{client} of {clients:?}");
+            let owner = shard.claim(client, 60, 2).owner;
+            shard.apply(Operation::Acknowledge { client: client.as_str().into(), owner, ranges: vec![range(0, 0)] });
+        }
+        assert_eq!((shard.bodies(), shard.state.index_bytes()), (0, 0), "{clients:?}");
+    }
+}

@@ -56,6 +56,8 @@ pub(super) struct Batch {
     bytes: usize,
     /// True if the queue must be proposed. Deferred operations set it only when they fill an entry or are flushed.
     is_due: bool,
+    /// True if the last entry has left operations behind for their work. The queue then counts as full.
+    has_much_work: bool,
     /// Entries in flight, oldest first.
     in_flight: FuturesOrdered<BoxFuture<'static, Completed>>,
     /// Times at which the entries in flight were proposed, oldest first.
@@ -71,6 +73,7 @@ impl Batch {
             queue: VecDeque::new(),
             bytes: 0,
             is_due: false,
+            has_much_work: false,
             in_flight: FuturesOrdered::new(),
             proposed: VecDeque::new(),
             began: (time, clock::now()),
@@ -101,7 +104,7 @@ impl Batch {
     }
 
     fn is_full(&self) -> bool {
-        self.queue.len() >= MAX_OPERATIONS || self.bytes >= MAX_BYTES
+        self.queue.len() >= MAX_OPERATIONS || self.bytes >= MAX_BYTES || self.has_much_work
     }
 
     /// Queues an operation. It is proposed by the next [`propose`](Self::propose).
@@ -162,6 +165,7 @@ impl Batch {
             waiters.push(waiter);
         }
         self.bytes -= bytes;
+        self.has_much_work = work > ENTRY_WORK && !self.queue.is_empty();
         self.flush();
         (operations, waiters)
     }
@@ -237,6 +241,7 @@ mod tests {
             let (client, owner, filters) = ("c".into(), OwnerEpoch::FIRST, vec!["a".into(); count]);
             batch.push(Operation::Unsubscribe { client, owner, filters }, Waiter::None);
         }
-        assert_eq!([(); 5].map(|()| batch.take_entry(&ShardState::default()).0.len()), [2, 1, 1, 2, 0]);
+        let taken = [(); 4].map(|()| (batch.take_entry(&ShardState::default()).0.len(), batch.is_full()));
+        assert_eq!(taken, [(2, true), (1, true), (1, true), (2, false)]);
     }
 }

@@ -8,6 +8,10 @@ use covey_types::{GroupId, InboxSeq};
 use super::sent::Sent;
 use crate::shard::wire::Item;
 
+/// Bytes that a message counts in a window besides its data. So the window also bounds the number of small messages that a leader
+/// reads in one turn, when thousands of sessions return together.
+const READ_BYTES: usize = 1024;
+
 /// Reads messages that are not in memory.
 pub(super) trait ReadBody {
     /// Returns the message with this id; `None` if it cannot be read at present.
@@ -43,7 +47,7 @@ pub(super) struct Within<'a, R> {
 impl<R: ReadBody> ReadBody for Within<'_, R> {
     fn body(&self, id: u64) -> Option<Body> {
         let body = if self.window.is_exceeded() { None } else { self.bodies.body(id) }?;
-        let size = body.data.len();
+        let size = body.data.len() + READ_BYTES;
         Some(Body { data: self.window.attach(body.data, size), ..body })
     }
 }

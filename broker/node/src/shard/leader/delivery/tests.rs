@@ -271,6 +271,19 @@ fn no_more_is_read_from_the_disk_than_the_link_takes() {
 }
 
 #[test]
+fn a_window_bounds_the_number_of_small_messages_that_are_read() {
+    struct EmptyRows;
+    impl ReadBody for EmptyRows {
+        fn body(&self, _id: u64) -> Option<Body> {
+            Some(Body { topic: "a".into(), arrived: 0, expiry: None, data: Bytes::new() })
+        }
+    }
+    let bodies = Within { window: &window(), bodies: &EmptyRows };
+    let on_link: Vec<Body> = (0..100_000).map_while(|id| bodies.body(id)).collect();
+    assert_eq!(on_link.len(), 8193);
+}
+
+#[test]
 fn numbers_become_ranges() {
     let merged = ranges(&[1, 2, 2, 3, 7, 9, 10].map(InboxSeq::new));
     let merged: Vec<_> = merged.iter().map(|(low, high)| (low.get(), high.get())).collect();

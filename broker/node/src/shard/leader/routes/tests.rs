@@ -342,7 +342,9 @@ fn filters_that_change_again_and_again_do_not_keep_later_ones_waiting() {
     shard.routes.note_published(1, &filters);
     let mut taken = BTreeSet::new();
     for _ in 0..4 {
-        filters.iter().for_each(|(filter, _)| shard.routes.touch(filter.clone()));
+        for (filter, _) in &filters {
+            shard.routes.touch(filter.clone());
+        }
         let changes = shard.routes.take_changes(&shard.state);
         assert!((500..1000).contains(&changes.len()), "{}", changes.len());
         taken.extend(changes.into_iter().map(|(filter, _)| filter));
