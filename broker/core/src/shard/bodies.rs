@@ -98,7 +98,7 @@ pub(super) struct References {
     pub(super) count: u32,
     /// Bytes that one of them is charged.
     pub(super) size: u32,
-    /// Whether one of them is likely to be sent soon: it is in a share, or in a session that is online.
+    /// True if a share or a connected session has one of the slots. Only then is the body cached.
     pub(super) is_awaited: bool,
 }
 

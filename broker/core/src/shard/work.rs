@@ -11,7 +11,7 @@ use super::command::{Claim, End, Enqueue, Operation, Publication};
 use super::state::ShardState;
 use crate::topic::Name;
 
-/// Work from which an entry takes no further operation. A unit is that of queueing a message for one session, under a microsecond.
+/// Work from which an entry takes no further operation. A unit is that of queueing a message for one session: 0.5 to 2 µs.
 pub const ENTRY_WORK: usize = 4096;
 /// Work of adding or removing a subscription.
 const SUBSCRIPTION_WORK: usize = 4;
@@ -43,7 +43,7 @@ impl ShardState {
             }
             Operation::DeliverRetained { messages, .. } => messages.len(),
             Operation::NodeDown { .. } => self.sessions.len() / LOOKS_PER_WORK,
-            // It removes what a second has added, whatever that is.
+            // The number of keys that it removes is unknown, so it gets an entry of its own.
             Operation::ForgetKeys { .. } => ENTRY_WORK,
             Operation::Pubrec { .. }
             | Operation::BeginQos2 { .. }
