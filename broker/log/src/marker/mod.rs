@@ -100,6 +100,12 @@ pub enum Error {
         /// not known.
         owner: Option<u32>,
     },
+    /// This process has released the lock, so another one may use the directory.
+    #[error("failed to write to {}: this node has stopped; nothing was changed", dir.display())]
+    Released {
+        /// The data directory.
+        dir: PathBuf,
+    },
     /// A file operation failed.
     #[error("failed to {operation} {}", path.display())]
     Io {
@@ -415,36 +421,42 @@ impl Claimed {
         &self.dir
     }
 
+    /// Returns the data directory for a write.
+    ///
+    /// # Errors
+    /// Returns [`Error::Released`] after [`release`](Self::release).
+    pub fn writable(&self) -> Result<&Path, Error> {
+        if self.lock.is_some() { Ok(&self.dir) } else { Err(Error::Released { dir: self.dir.clone() }) }
+    }
+
     /// Assigns the directory to a cluster for good. Does nothing if it belongs to that cluster already.
     ///
     /// # Errors
-    /// Returns [`Error::ForeignCluster`] if it belongs to another one, and [`Error::Io`] if the marker cannot be
-    /// written.
+    /// Returns [`Error::ForeignCluster`] if it belongs to another one, and [`Error::Released`] or [`Error::Io`] if the
+    /// marker cannot be written.
     pub fn bind(&mut self, cluster_id: Uuid) -> Result<(), Error> {
         match self.marker.cluster_id {
             Some(found) if found == cluster_id => Ok(()),
             Some(found) => Err(Error::ForeignCluster { dir: self.dir.clone(), found, expected: cluster_id }),
-            None => {
-                let marker = Marker { cluster_id: Some(cluster_id), ..self.marker.clone() };
-                marker.write(&self.dir)?;
-                self.marker = marker;
-                Ok(())
-            }
+            None => self.replace(Marker { cluster_id: Some(cluster_id), ..self.marker.clone() }),
         }
     }
 
-    /// Marks the directory of a node that has left its cluster: the next start empties it.
+    /// Marks the directory of a node that has left its cluster: the next start empties it. Does nothing if it is marked already.
     ///
     /// # Errors
     /// Returns [`Error`] if the marker cannot be written.
     pub fn leave(&mut self) -> Result<(), Error> {
-        let marker = Marker { left: true, ..self.marker.clone() };
-        marker.write(&self.dir)?;
+        if self.marker.left { Ok(()) } else { self.replace(Marker { left: true, ..self.marker.clone() }) }
+    }
+
+    fn replace(&mut self, marker: Marker) -> Result<(), Error> {
+        marker.write(self.writable()?)?;
         self.marker = marker;
         Ok(())
     }
 
-    /// Releases the lock for another process. The directory must not be written after this.
+    /// Releases the lock for another process. Later writes fail with [`Error::Released`].
     pub fn release(&mut self) {
         self.lock = None;
     }

@@ -192,3 +192,17 @@ fn the_disk_of_a_node_that_has_left_is_emptied_at_the_next_start_also_after_a_cr
     assert_eq!(names, [MARKER, LOCK, "lost+found"]);
     assert!(dir.join("lost+found/kept").exists());
 }
+
+/// The reply to a hello can arrive after the node has stopped. It must not mark the disk of the next node as left.
+#[test]
+fn a_released_directory_is_not_written() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    let mut old = fresh(dir).create().unwrap();
+    old.release();
+    let _new = existing(dir);
+    let before = state(dir);
+    let results = [old.bind(OURS), old.leave()];
+    assert_eq!(state(dir), before);
+    assert!(matches!(results, [Err(Error::Released { .. }), Err(Error::Released { .. })]), "{results:?}");
+}

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use covey_contract::{names, proto};
-use covey_log::marker::Claimed;
+use covey_log::marker::{self, Claimed};
 use covey_log::segment::{Log, Position};
 use covey_types::{NodeId, Ordinal};
 use futures::future::BoxFuture;
@@ -53,6 +53,9 @@ pub struct Identity {
     started: Position,
     /// Last known state of the disk of each other node.
     disks: Mutex<Disks>,
+    /// Held while `disks` is written to its file. Two saves would share a temporary file, and none may outlast the lock of
+    /// the data directory. Hellos do not wait for it.
+    saving: Mutex<()>,
     /// Set when another node has said why this process must end.
     obsolete: watch::Sender<Option<Obsolete>>,
 }
@@ -64,7 +67,8 @@ impl Identity {
         let (_, process) = Uuid::new_v4().as_u64_pair();
         let disks = Mutex::new(Disks::load(disk.path()));
         let (started, obsolete) = (log.position(), watch::Sender::new(None));
-        Arc::new(Self { disk: Mutex::new(disk), node, ordinal, incarnation, process, log, started, disks, obsolete })
+        let (disk, saving) = (Mutex::new(disk), Mutex::new(()));
+        Arc::new(Self { disk, node, ordinal, incarnation, process, log, started, disks, saving, obsolete })
     }
 
     /// Returns the node id, made once per data directory.
@@ -93,6 +97,7 @@ impl Identity {
         if let Err(error) = self.save_disks(&BTreeSet::new()) {
             warn!(%error, "failed to write down what is known about the disks of the other nodes");
         }
+        let _saving = self.saving.lock();
         self.disk.lock().release();
     }
 
@@ -103,11 +108,11 @@ impl Identity {
 
     /// Assigns the data directory to a cluster for good; `first` is `None` if the node joins. Returns `false`, and changes
     /// nothing, if the directory belongs to that cluster already.
-    pub(super) fn bind(&self, cluster: Uuid, first: Option<&FirstMembers>) -> Result<bool, covey_log::marker::Error> {
+    pub(super) fn bind(&self, cluster: Uuid, first: Option<&FirstMembers>) -> Result<bool, marker::Error> {
         let mut disk = self.disk.lock();
         let is_fresh = disk.marker().cluster_id.is_none();
         if is_fresh {
-            form::store(disk.path(), first)?;
+            form::store(disk.writable()?, first)?;
         }
         disk.bind(cluster)?;
         Ok(is_fresh)
@@ -180,10 +185,12 @@ impl Identity {
         self.disks.lock().judge(node, disk, started).err().map(|outdated| outdated.to_string())
     }
 
-    /// Writes down what is known about the disks of the members, if it has changed. Blocks.
+    /// Writes down what is known about the disks of the members, if it has changed. Blocks. Fails after
+    /// [`release`](Self::release).
     pub(super) fn save_disks(&self, members: &BTreeSet<NodeId>) -> io::Result<()> {
+        let _saving = self.saving.lock();
+        let dir = self.disk.lock().writable().map_err(io::Error::other)?.to_owned();
         let changes = self.disks.lock().take_changes(members);
-        let dir = self.dir();
         let saved = changes.map_or(Ok(()), |content| disks::save(&dir, &content));
         saved.inspect_err(|_| self.disks.lock().not_saved())
     }
@@ -216,6 +223,8 @@ impl Identity {
     fn on_left(&self) {
         match self.disk.lock().leave() {
             Ok(()) => drop(self.obsolete.send_replace(Some(Obsolete::Left))),
+            // The node has stopped. Its next process is told again.
+            Err(marker::Error::Released { .. }) => {}
             Err(error) => warn!(%error, "failed to mark the disk of this node, which has left the cluster; retrying"),
         }
     }
@@ -223,4 +232,32 @@ impl Identity {
 
 fn message(position: Position) -> proto::LogPosition {
     proto::LogPosition { segment: position.segment, bytes: position.bytes }
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_log::marker::{Directory, Expected};
+    use covey_log::segment::Options;
+
+    use super::*;
+
+    /// A save runs on a blocking thread, so it can outlast the task that started it, and the stop of the node.
+    #[test]
+    fn a_node_that_has_stopped_does_not_save_the_disks_of_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let expected = Expected { cluster_id: None, node_name: "test-0" };
+        let Directory::Fresh(fresh) = Directory::open(dir.path(), &expected).unwrap() else { panic!("not fresh") };
+        let (log, _) = Log::open(&dir.path().join("log"), Options::new(Arc::new(|error| panic!("{error}")))).unwrap();
+        let identity = Identity::new(fresh.create().unwrap(), log, Ordinal::new(0));
+        let hear = |node_id| identity.on_hello(&proto::HelloRequest { node_id, ..identity.hello() });
+        let saved = || std::fs::read(dir.path().join("disks")).unwrap();
+
+        hear(1);
+        identity.release();
+        let before = saved();
+        hear(2);
+        let result = identity.save_disks(&BTreeSet::new());
+        assert_eq!(saved(), before);
+        assert!(result.is_err());
+    }
 }
