@@ -22,7 +22,7 @@
 //! | `k` | the limits of the index of all queues (`QueueLimits`) |
 //! | `o`, key | numbers of an exactly-once key that were seen (`Seen`) |
 //!
-//! Below format level 4 the subscriptions of a session are packed into its rows `s` and `a`. From level 4 on they move to rows `u` when
+//! Below format level 4 the subscriptions of a session are inline, in its rows `s` and `a`. From level 4 on they move to rows `u` when
 //! the session changes the next time.
 
 use std::collections::BTreeSet;
@@ -43,8 +43,8 @@ impl ShardState {
     pub(super) fn write_dirty(&mut self, rows: &mut dyn Rows) {
         rows.put(rows::key(b'm', &[]), rows::encode(&self.header));
         let dirty = std::mem::take(&mut self.dirty);
-        let packed = self.write_subscriptions(dirty.subscriptions, rows);
-        for id in dirty.profiles.union(&packed) {
+        let inline = self.write_subscriptions(dirty.subscriptions, rows);
+        for id in dirty.profiles.union(&inline) {
             self.write_profile(*id, rows);
         }
         for id in dirty.counters {
@@ -70,17 +70,17 @@ impl ShardState {
         changed: BTreeSet<(SessionId, Box<str>)>,
         rows: &mut dyn Rows,
     ) -> BTreeSet<SessionId> {
-        let mut packed = BTreeSet::new();
+        let mut inline = BTreeSet::new();
         for (id, filter) in changed {
             match self.sessions.get(&id) {
-                Some(session) if self.has_bounded_entries() && !session.is_packed => {
+                Some(session) if self.has_bounded_entries() && !session.has_inline_filters => {
                     session.write_subscription(id, &filter, rows);
                 }
                 None if self.has_bounded_entries() => self.write_discarded_subscription(id, &filter, rows),
-                _ => drop(packed.insert(id)),
+                _ => drop(inline.insert(id)),
             }
         }
-        packed
+        inline
     }
 
     /// Deletes the row of a subscription whose session has ended. One that is still to be swept needs its row, even if the same entry
@@ -94,19 +94,19 @@ impl ShardState {
     }
 
     fn write_profile(&mut self, id: SessionId, rows: &mut dyn Rows) {
-        let packs = !self.has_bounded_entries();
+        let writes_inline = !self.has_bounded_entries();
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        if session.is_packed {
+        if session.has_inline_filters {
             rows.delete(rows::key(b'a', &[id]));
         }
-        if packs {
+        if writes_inline {
             if !session.awaiting.is_empty() {
                 rows.put(rows::key(b'a', &[id]), rows::encode(&session.awaiting));
             }
-            session.is_packed = !session.profile.subscriptions.is_empty();
+            session.has_inline_filters = !session.profile.subscriptions.is_empty();
             return rows.put(rows::key(b's', &[id]), rows::encode(&session.profile));
         }
-        if std::mem::take(&mut session.is_packed) {
+        if std::mem::take(&mut session.has_inline_filters) {
             for filter in session.profile.subscriptions.keys() {
                 session.write_subscription(id, filter, rows);
             }

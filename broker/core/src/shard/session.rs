@@ -148,14 +148,14 @@ pub struct Session {
     /// Bytes of all its filters.
     pub(super) filter_bytes: usize,
     /// True while its subscriptions are stored in its rows `s` and `a`, as below format level 4, and not in rows `u`.
-    pub(super) is_packed: bool,
+    pub(super) has_inline_filters: bool,
 }
 
 impl Session {
     pub(super) fn new(profile: Profile) -> Self {
         let filter_bytes = profile.subscriptions.keys().map(|filter| filter.len()).sum();
-        let (is_packed, (inbox, receiving, awaiting)) = (filter_bytes > 0, Default::default());
-        Self { profile, inbox, receiving, awaiting, filter_bytes, is_packed }
+        let (has_inline_filters, (inbox, receiving, awaiting)) = (filter_bytes > 0, Default::default());
+        Self { profile, inbox, receiving, awaiting, filter_bytes, has_inline_filters }
     }
 
     /// Returns the bytes of all its filters.

@@ -282,7 +282,7 @@ impl ShardState {
         self.durable_by_user.shrink_if_sparse();
         self.queue_will(session.profile.will.take(), rows);
         self.discard(id, session.inbox);
-        self.discard_subscriptions(id, session.profile.subscriptions, session.is_packed);
+        self.discard_subscriptions(id, session.profile.subscriptions, session.has_inline_filters);
         for kind in [b's', b'n', b'q', b'a'] {
             rows.delete(rows::key(kind, &[id]));
         }

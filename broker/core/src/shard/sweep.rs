@@ -39,15 +39,18 @@ impl ShardState {
         }
     }
 
-    /// Removes the subscriptions of a session that was removed, or notes them if they are many. `is_packed` tells that they have no rows
-    /// of their own, from which a note could be restored.
+    /// Removes the subscriptions of a session that was removed, or notes them if they are many. `has_inline_filters` tells that they
+    /// have no rows of their own, from which a note could be restored.
     pub(super) fn discard_subscriptions(
         &mut self,
         id: SessionId,
         subscriptions: BTreeMap<Box<str>, Options>,
-        is_packed: bool,
+        has_inline_filters: bool,
     ) {
-        if subscriptions.len() > SUBSCRIPTIONS_PER_ENTRY && self.format_level >= SWEPT_SUBSCRIPTIONS && !is_packed {
+        if subscriptions.len() > SUBSCRIPTIONS_PER_ENTRY
+            && self.format_level >= SWEPT_SUBSCRIPTIONS
+            && !has_inline_filters
+        {
             self.discarded_subscriptions.insert(id, subscriptions);
             return;
         }

@@ -305,9 +305,9 @@ fn the_sweep_leaves_the_same_filters_of_the_next_session_alone() {
 #[test]
 fn subscriptions_go_at_once_if_an_earlier_version_may_apply_the_entry_or_they_have_no_rows() {
     let (mut earlier, _, end) = with_many_subscriptions(SWEPT_SUBSCRIPTIONS - 1);
-    let (mut packed, ..) = with_many_subscriptions(BOUNDED_ENTRIES - 1);
-    packed.apply(Operation::Upgrade { level: SWEPT_SUBSCRIPTIONS });
-    for shard in [&mut earlier, &mut packed] {
+    let (mut inline, ..) = with_many_subscriptions(BOUNDED_ENTRIES - 1);
+    inline.apply(Operation::Upgrade { level: SWEPT_SUBSCRIPTIONS });
+    for shard in [&mut earlier, &mut inline] {
         shard.apply(end.clone());
         assert_eq!((shard.rows_of(b'u'), shard.state.subscription_bytes()), (0, 0));
     }
