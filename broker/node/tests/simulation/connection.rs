@@ -17,6 +17,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::ballast;
 use crate::history::{ConnectionId, Event, Received, count, record};
 use crate::machine::Machine;
 use crate::scheduler::{TICK, now};
@@ -31,6 +32,8 @@ pub(crate) enum ToNode {
     Publish(u16, Box<Message>),
     Pubrel(u16),
     Subscribe(String, QoS),
+    /// SUBSCRIBE with all filters of the [`ballast`].
+    SubscribeBallast,
     Unsubscribe(String),
     Pubrec(u16),
     /// PUBACK or PUBCOMP.
@@ -53,6 +56,8 @@ pub(crate) enum FromNode {
     Pubcomp(u16),
     /// SUBACK or UNSUBACK.
     Confirmed(String),
+    /// SUBACK for the [`ballast`].
+    BallastGranted,
     /// SUBACK with an error.
     Refused,
     Publish(Received),
@@ -123,7 +128,8 @@ async fn serve(
         }
         drop(out.send(packet));
     };
-    answer(FromNode::Connack { present: session_present, filters: filters.iter().map(ToString::to_string).collect() });
+    let filters = filters.iter().map(ToString::to_string).filter(|filter| !filter.starts_with(ballast::PREFIX));
+    answer(FromNode::Connack { present: session_present, filters: filters.collect() });
     let (mut publishes, mut others) = (Answers::new(), Answers::new());
     let (mut drop_will, mut unacknowledged) = (false, BTreeSet::new());
     while !drop_will {
@@ -234,16 +240,8 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
             session.publish(*message, id).map(taken).boxed()
         }
         ToNode::Pubrel(packet) => session.release(id(packet)).map(move |_| FromNode::Pubcomp(packet)).boxed(),
-        ToNode::Subscribe(filter, qos) => {
-            let (no_local, retain_as_published, retain_handling, identifier) = Default::default();
-            let wanted =
-                Subscription { filter: text(&filter), qos, no_local, retain_as_published, retain_handling, identifier };
-            let suback = |codes: Vec<ReasonCode>| match codes[0] {
-                ReasonCode::Success | ReasonCode::GrantedQos1 | ReasonCode::GrantedQos2 => FromNode::Confirmed(filter),
-                _ => FromNode::Refused,
-            };
-            session.subscribe(vec![wanted]).map(suback).boxed()
-        }
+        ToNode::Subscribe(filter, qos) => subscribe(session, [filter.clone()], qos, FromNode::Confirmed(filter)),
+        ToNode::SubscribeBallast => subscribe(session, ballast::filters(), QoS::AtLeastOnce, FromNode::BallastGranted),
         ToNode::Unsubscribe(filter) => {
             session.unsubscribe(vec![text(&filter)]).map(|_| FromNode::Confirmed(filter)).boxed()
         }
@@ -254,6 +252,23 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
         }
         ToNode::Disconnect => return None,
     })
+}
+
+/// Subscribes to filters. The answer is `granted` unless one of them is refused.
+fn subscribe(
+    session: &NodeSession,
+    filters: impl IntoIterator<Item = String>,
+    qos: QoS,
+    granted: FromNode,
+) -> BoxFuture<'static, FromNode> {
+    let wanted = filters.into_iter().map(|filter| {
+        let (no_local, retain_as_published, retain_handling, identifier) = Default::default();
+        Subscription { filter: text(&filter), qos, no_local, retain_as_published, retain_handling, identifier }
+    });
+    let is_granted = |code| matches!(code, ReasonCode::Success | ReasonCode::GrantedQos1 | ReasonCode::GrantedQos2);
+    let suback =
+        move |codes: Vec<ReasonCode>| if codes.into_iter().all(is_granted) { granted } else { FromNode::Refused };
+    session.subscribe(wanted.collect()).map(suback).boxed()
 }
 
 pub(crate) fn text(text: &str) -> MqttStr {

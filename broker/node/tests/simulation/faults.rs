@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::ballast;
 use crate::client::{OPERATIONS, Pace};
 use crate::disk::Unsynced;
 use crate::history::{Event, count, counted, record};
@@ -73,6 +74,9 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if let Some(schedule) = plan.schedule {
         schedule(&mut world);
     }
+    if plan.has_ballast {
+        ballast::begin(&mut world);
+    }
     world.pace = plan.pace;
     let mut healed = now();
     if let Some(scaling) = plan.scaling {
@@ -92,6 +96,9 @@ pub(crate) fn run(seed: u64, root: &Path) {
     }
     world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
     work_for(&mut world, healed.saturating_sub(now()));
+    if plan.has_ballast {
+        ballast::end(&mut world);
+    }
     world.finish();
 }
 

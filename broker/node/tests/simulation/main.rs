@@ -12,6 +12,7 @@
 #![expect(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test fails by panicking")]
 #![expect(clippy::print_stdout, reason = "the process of a seed reports on its standard output")]
 
+mod ballast;
 mod client;
 mod connection;
 #[expect(dead_code, reason = "the tests of the log use the rest")]
@@ -59,6 +60,7 @@ const EXPECTED: &[&str] = &[
     operator::JOINED,
     files::INTERRUPTED,
     schedules::REFUSALS,
+    ballast::GRANTED,
     "owed messages",
     "owed wills",
     "wills owed to transient sessions",

@@ -51,6 +51,8 @@ pub(crate) struct Plan {
     pub(crate) burst: usize,
     /// Runs before the faults.
     pub(crate) schedule: Option<fn(&mut World)>,
+    /// Set if one client has sessions with thousands of filters.
+    pub(crate) has_ballast: bool,
     /// The first faults, in order.
     pub(crate) faults: Vec<Fault>,
     /// Further faults are drawn from these until the clients have completed enough operations.
@@ -105,6 +107,8 @@ impl Plan {
             pace: if is_long { Pace::CALM } else { Pace(rng.random_range(2..=6)) },
             burst: if is_long { 3 } else { pick(&[6, 16, 16], rng) },
             schedule,
+            // These seeds have three nodes.
+            has_ballast: seed % 20 == 10,
             faults,
             kinds,
             scaling,

@@ -169,13 +169,18 @@ impl World {
 
     /// Runs until a condition holds, and panics if that takes longer than [`LIMIT`].
     pub(crate) fn run_until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
+        self.step_until(what, LOOK, holds);
+    }
+
+    /// The same, and looks at the condition at another interval.
+    pub(crate) fn step_until(&mut self, what: &str, interval: Duration, holds: impl Fn(&Self) -> bool) {
         let end = now() + LIMIT;
         while !holds(self) {
             if now() > end {
                 self.log_state();
                 panic!("progress: not reached within {LIMIT:?}: {what}");
             }
-            self.run_for(LOOK);
+            self.run_for(interval);
         }
     }
 

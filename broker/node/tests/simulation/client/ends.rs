@@ -147,7 +147,7 @@ impl Client {
     }
 
     fn forget_session(&mut self) {
-        (self.filters, self.request, self.unreleased) = Default::default();
+        (self.filters, self.request, self.unreleased, self.has_ballast) = Default::default();
         self.flights.drain(..).for_each(|flight| record(Event::GivenUp { message: flight.id }));
     }
 }

@@ -14,6 +14,7 @@ use covey_types::ShardId;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use self::ends::Parting;
+use crate::ballast;
 use crate::connection::{Connection, FromNode, ToNode, text};
 use crate::history::{Event, MessageId, Received, SessionId, count, next_number, record};
 use crate::machine::Machine;
@@ -124,6 +125,10 @@ pub(crate) struct Client {
     clean_start: bool,
     /// Last session of a [`Role::Restarter`].
     kept: Option<SessionId>,
+    /// Set if it adds [ballast](crate::ballast) to each new session.
+    pub(crate) takes_ballast: bool,
+    /// Set if it has asked for ballast in its present session.
+    pub(crate) has_ballast: bool,
     /// Time of its next turn.
     wakes: Duration,
     /// Time at which it leaves the connection unless it gets an answer.
@@ -158,6 +163,8 @@ impl Client {
             doubted: BTreeSet::new(),
             clean_start: false,
             kept: None,
+            takes_ballast: false,
+            has_ballast: false,
             wakes: now(),
             deadline: now(),
             heard: now(),
@@ -264,6 +271,10 @@ impl Client {
             Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish("unheard".into(), false),
             Role::Loner if pace.once_in(50) => self.publish_reading(),
             Role::Restarter if may_request && self.filters.is_empty() => self.toggle(FIRST_FILTER.into()),
+            Role::Restarter if may_request && self.takes_ballast && !self.has_ballast => {
+                self.has_ballast = true;
+                self.send(ToNode::SubscribeBallast);
+            }
             Role::Restarter if may_request && pace.once_in(100) => {
                 self.toggle(format!("3/{}", rand::random_range(0..TOPICS)));
             }
@@ -371,6 +382,7 @@ impl Client {
                 }
             }
             FromNode::Refused => self.leave(false),
+            FromNode::BallastGranted => count(ballast::GRANTED),
             FromNode::Publish(received) => self.on_publish(received),
             FromNode::Pubrel(packet) => {
                 self.unreleased.remove(&packet);
