@@ -141,6 +141,8 @@ impl Server {
     fn command(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.data).env("LC_ALL", "C").stdin(Stdio::null());
+        // As it starts, MariaDB deletes the temporary tables in this folder, including those of other servers.
+        command.env("TMPDIR", &self.data);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         if geteuid().is_root() {
             command.uid(NOBODY).gid(NOBODY);
