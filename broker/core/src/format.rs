@@ -139,12 +139,14 @@ fn retained_entries(samples: &mut Samples) {
     let empty = retained::Write { node: OTHER, qos: QoS::AtLeastOnce, expiry: None, empty: true, ..write(1102, "a/b") };
     samples.add(
         "retained.Entry",
-        &retained::Entry { time: 1103, recovered: false, limit: None, writes: vec![write(1104, "t"), empty] },
+        &retained::Entry { time: 1103, writes: vec![write(1104, "t"), empty], ..retained::Entry::default() },
     );
     samples.row(
         "retained.Entry.limit",
-        &retained::Entry { time: 1110, recovered: false, limit: Some(1111), writes: vec![] }.encode(),
+        &retained::Entry { time: 1110, limit: Some(1111), ..retained::Entry::default() }.encode(),
     );
+    let bounded = retained::Entry { time: 1116, bounds_expiry: true, ..retained::Entry::default() };
+    samples.row("retained.Entry.bounds_expiry", &bounded.encode());
     samples.add("retained.Outcome.Stored", &Outcome::Stored);
     samples.add("retained.Outcome.Full", &Outcome::Full);
     samples.add("retained.Outcome.Stale", &Outcome::Stale);
@@ -158,7 +160,7 @@ fn retained_rows(samples: &mut Samples) {
     let (mut state, mut rows) = (retained::RetainedState::new(1 << 20), BTreeMap::new());
     state.apply(
         405,
-        retained::Entry { time: 1109, recovered: false, limit: None, writes: vec![write(1, "t"), write(2, "a/b")] },
+        retained::Entry { time: 1109, writes: vec![write(1, "t"), write(2, "a/b")], ..retained::Entry::default() },
         &mut rows,
     );
     stored(samples, "retained", &rows);
@@ -169,9 +171,8 @@ fn retained_once(samples: &mut Samples) {
     let once = Some(crate::shard::Once { key: "k".into(), number: 1113, floor: 1112 });
     let entry = retained::Entry {
         time: 1114,
-        recovered: false,
-        limit: None,
         writes: vec![retained::Write { once, ..write(1, "t") }],
+        ..retained::Entry::default()
     };
     samples.row("retained.Entry.once", &entry.encode());
     samples.add("retained.Outcome.Repeated", &retained::Outcome::Repeated { index: 1115 });

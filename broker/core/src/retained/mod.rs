@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use covey_codec::QoS;
+use covey_codec::{MqttStr, QoS};
 use covey_types::{NodeEpoch, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -23,13 +23,19 @@ const SLICE_MESSAGES: usize = 64;
 const SLICE_BYTES: usize = 1 << 20;
 /// Most topics that are looked at for a slice, whether they match or not.
 const SLICE_VISITS: usize = 256;
-/// Bytes that a message is charged besides its body: its place in the maps, and its topic.
+/// Bytes of the topics that were looked at from which on a slice ends.
+const SLICE_TOPIC_BYTES: usize = 64 << 10;
+/// Bytes that a message is charged besides its body, for its place in the maps. Its topic is a part of the body.
 const MESSAGE_OVERHEAD: u64 = 400;
 /// Most expired messages that an entry removes, to bound its work.
 const EXPIRED_PER_ENTRY: usize = 1000;
+/// Bytes of their topics from which on it removes no more. An entry stores half as much at most, so the removal keeps up.
+const EXPIRED_TOPIC_BYTES: usize = 2 << 20;
+/// Most bytes before the topic in a PUBLISH: type, remaining length, and the length of the topic.
+const BEFORE_TOPIC: usize = 1 + 4 + 2;
 
 /// One log entry.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     /// Group time in milliseconds. The proposing node adds the time since it applied the last entry to that entry's
     /// time; the machine never lets it go back.
@@ -42,6 +48,10 @@ pub struct Entry {
     /// earlier writes are forgotten. Encoded as an addition.
     #[serde(skip)]
     pub recovered: bool,
+    /// The removal of expired messages is also bounded by the bytes of their topics. Earlier versions cannot read such an entry.
+    /// Encoded as an addition.
+    #[serde(skip)]
+    pub bounds_expiry: bool,
     /// Writes, in the order of their numbers.
     pub writes: Vec<Write>,
 }
@@ -56,6 +66,8 @@ enum Addition {
     Once(usize, Once),
     /// [`Entry::recovered`].
     Recovered,
+    /// [`Entry::bounds_expiry`].
+    BoundsExpiry,
 }
 
 /// A PUBLISH with the retain flag.
@@ -117,7 +129,7 @@ pub struct Message {
     pub arrived: u64,
     /// Message expiry in seconds, counted from `arrived`; `None` for none.
     pub expiry: Option<u32>,
-    /// The message as an encoded MQTT 5 PUBLISH, and the client id of its publisher behind it; opaque here.
+    /// The message as an encoded MQTT 5 PUBLISH, and the client id of its publisher behind it.
     pub body: Bytes,
 }
 
@@ -189,6 +201,9 @@ impl Entry {
         if self.recovered {
             bytes.extend(rows::encode(&Addition::Recovered));
         }
+        if self.bounds_expiry {
+            bytes.extend(rows::encode(&Addition::BoundsExpiry));
+        }
         bytes.into()
     }
 
@@ -204,6 +219,7 @@ impl Entry {
             (addition, rest) = postcard::take_from_bytes(rest).map_err(|_| unreadable)?;
             match addition {
                 Addition::Recovered => entry.recovered = true,
+                Addition::BoundsExpiry => entry.bounds_expiry = true,
                 Addition::Limit(limit) => entry.limit = Some(limit),
                 Addition::Once(position, once) => entry.writes.get_mut(position).ok_or(unreadable)?.once = Some(once),
             }
@@ -222,7 +238,7 @@ impl RetainedState {
     pub fn apply(&mut self, index: u64, entry: Entry, rows: &mut dyn Rows) -> Vec<Outcome> {
         self.time = self.time.max(entry.time);
         rows.put(rows::key(b'm', &[]), rows::encode(&self.time));
-        self.expire(rows);
+        self.expire(if entry.bounds_expiry { EXPIRED_TOPIC_BYTES } else { usize::MAX }, rows);
         if entry.recovered {
             self.written.shrink_to(0, rows);
         }
@@ -286,6 +302,7 @@ impl RetainedState {
     }
 
     fn insert(&mut self, name: Name, message: Message) {
+        let name = message.share_topic(name);
         self.bytes += size(&message);
         self.expiring.extend(message.expires_at().map(|due| (due, name.clone())));
         self.messages.insert(name, message);
@@ -300,11 +317,15 @@ impl RetainedState {
         rows.delete(topic_key(name.as_str()));
     }
 
-    /// Removes messages that have expired, so that they make room.
-    fn expire(&mut self, rows: &mut dyn Rows) {
+    /// Removes messages that have expired, so that they make room, until their topics have `topic_bytes`.
+    fn expire(&mut self, mut topic_bytes: usize, rows: &mut dyn Rows) {
         for _ in 0..EXPIRED_PER_ENTRY {
             let Some((_, name)) = self.expiring.first().filter(|(due, _)| *due <= self.time).cloned() else { return };
             self.remove(&name, rows);
+            topic_bytes = topic_bytes.saturating_sub(name.as_bytes().len());
+            if topic_bytes == 0 {
+                return;
+            }
         }
     }
 
@@ -340,7 +361,7 @@ impl RetainedState {
     }
 
     /// Returns the next retained messages whose topic matches the filter, in a fixed order of topics, from the one
-    /// behind `after` on: up to 64, or 1 MiB, or those among 256 topics, which may be none. They were stored up to
+    /// behind `after` on: up to 64, or 1 MiB, or those among 256 topics or 64 KiB of topics, which may be none. They were stored up to
     /// the log index `as_of` and have not expired at group time `now` (milliseconds); `expiry` of each is what remains
     /// of it. The second value is `after` for the next slice, or `None` if there are no more.
     pub fn slice(
@@ -350,18 +371,20 @@ impl RetainedState {
         as_of: u64,
         now: u64,
     ) -> (Vec<(Name, Message)>, Option<Name>) {
-        let (mut found, mut bytes, mut visits, mut last) = (Vec::new(), 0, 0, None);
+        let (mut found, mut bytes, mut visits, mut topic_bytes, mut last) = (Vec::new(), 0, 0, 0, None);
         self.messages.search(filter, after, |name, message| {
             visits += 1;
+            topic_bytes += name.as_bytes().len();
             if let Some(message) = message.filter(|message| message.index <= as_of).and_then(|message| message.at(now))
             {
                 bytes += message.body.len();
                 found.push((name.clone(), message));
             }
-            if found.len() < SLICE_MESSAGES && bytes < SLICE_BYTES && visits < SLICE_VISITS {
+            let has_room = found.len() < SLICE_MESSAGES && bytes < SLICE_BYTES;
+            if has_room && visits < SLICE_VISITS && topic_bytes < SLICE_TOPIC_BYTES {
                 return ControlFlow::Continue(());
             }
-            last = Some(name.clone());
+            last = Some(name.detached());
             ControlFlow::Break(())
         });
         (found, last)
@@ -404,6 +427,14 @@ impl RetainedState {
 }
 
 impl Message {
+    /// Returns the same name as a part of the body, so that a long topic takes no memory beyond its charge.
+    fn share_topic(&self, name: Name) -> Name {
+        let topic = name.as_bytes();
+        let found = (0..=BEFORE_TOPIC).find_map(|at| self.body.get(at..at + topic.len()).filter(|part| *part == topic));
+        let shared = found.and_then(|part| MqttStr::from_utf8(self.body.slice_ref(part)).ok());
+        shared.and_then(|text| Name::new(text).ok()).unwrap_or(name)
+    }
+
     /// Returns the group time at which it expires, in milliseconds; `None` for a message without expiry.
     fn expires_at(&self) -> Option<u64> {
         self.expiry.map(|expiry| self.arrived.saturating_add(u64::from(expiry) * 1000))

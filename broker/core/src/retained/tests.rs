@@ -25,7 +25,7 @@ fn found(state: &RetainedState, filter: &str) -> Vec<Bytes> {
 #[test]
 fn the_newest_message_per_topic_is_kept_and_an_empty_one_deletes() {
     let (mut state, mut rows) = (RetainedState::new(1 << 20), BTreeMap::new());
-    let entry = |writes| Entry { time: 5, recovered: false, limit: None, writes };
+    let entry = |writes| Entry { time: 5, writes, ..Entry::default() };
     state.apply(1, entry(vec![write(1, "a/b", b"1"), write(2, "a/b", b"2"), write(3, "c", b"3")]), &mut rows);
     assert_eq!(found(&state, "a/+"), [&b"2"[..]]);
     assert_eq!(state.apply(2, entry(vec![write(2, "a/b", b"late")]), &mut rows), [Outcome::Stored]);
@@ -40,7 +40,7 @@ fn the_newest_message_per_topic_is_kept_and_an_empty_one_deletes() {
 fn expired_messages_are_not_read_and_make_room() {
     let (mut state, mut rows) = (RetainedState::new(1 << 20), BTreeMap::new());
     let writes = vec![write(1, "for-ever", b"1"), Write { expiry: Some(10), ..write(2, "short", b"2") }];
-    state.apply(1, Entry { time: 5000, recovered: false, limit: None, writes }, &mut rows);
+    state.apply(1, Entry { time: 5000, writes, ..Entry::default() }, &mut rows);
     let left = |state: &RetainedState, now| -> Vec<_> {
         let (found, _) = state.slice(&"#".parse().unwrap(), None, 1, now);
         found.into_iter().map(|(_, message)| message.expiry).collect()
@@ -50,7 +50,7 @@ fn expired_messages_are_not_read_and_make_room() {
     assert!(state.get("short", 1, 14_999).is_some() && state.get("short", 1, 15_000).is_none());
     assert!(state.get("for-ever", 2, 0).is_none(), "another message has taken its place");
     assert!(!state.has_expired(14_999) && state.has_expired(15_000));
-    state.apply(2, Entry { time: 15_000, recovered: false, limit: None, writes: vec![] }, &mut rows);
+    state.apply(2, Entry { time: 15_000, ..Entry::default() }, &mut rows);
     let back = RetainedState::restore(1 << 20, rows).unwrap();
     assert_eq!((state.len(), state.bytes()), (1, MESSAGE_OVERHEAD + 1));
     assert_eq!((back.len(), back.bytes()), (1, MESSAGE_OVERHEAD + 1));
@@ -60,12 +60,8 @@ fn expired_messages_are_not_read_and_make_room() {
 fn a_slice_ends_where_the_next_one_begins_and_leaves_out_what_came_later() {
     let mut state = RetainedState::new(1 << 20);
     let writes = (0..150).map(|number| write(number + 1, &format!("t/{number:03}"), b"x")).collect();
-    state.apply(7, Entry { time: 0, recovered: false, limit: None, writes }, &mut BTreeMap::new());
-    state.apply(
-        8,
-        Entry { time: 0, recovered: false, limit: None, writes: vec![write(151, "t/001", b"y")] },
-        &mut BTreeMap::new(),
-    );
+    state.apply(7, Entry { writes, ..Entry::default() }, &mut BTreeMap::new());
+    state.apply(8, Entry { writes: vec![write(151, "t/001", b"y")], ..Entry::default() }, &mut BTreeMap::new());
     let (mut after, mut topics, mut slices) = (None, Vec::new(), 0);
     loop {
         let (found, next) = state.slice(&"t/+".parse().unwrap(), after.as_ref(), 7, 0);
@@ -84,7 +80,7 @@ fn a_slice_ends_where_the_next_one_begins_and_leaves_out_what_came_later() {
 fn a_slice_ends_also_where_nothing_matches() {
     let mut state = RetainedState::new(1 << 20);
     let writes = (0..1500).map(|number| write(number + 1, &format!("{number:04}/x"), b"x")).collect();
-    state.apply(1, Entry { time: 0, recovered: false, limit: None, writes }, &mut BTreeMap::new());
+    state.apply(1, Entry { writes, ..Entry::default() }, &mut BTreeMap::new());
     let filter = "+/nothing".parse().unwrap();
     let (mut after, mut slices) = (None, 0);
     loop {
@@ -98,10 +94,54 @@ fn a_slice_ends_also_where_nothing_matches() {
     assert_eq!(slices, 6);
 }
 
+/// Returns a write with a topic of about 64,000 bytes, whose body has the topic where a PUBLISH does.
+fn long_write(number: u64) -> Write {
+    let topic = format!("{number:03}/{}", "a".repeat(64_000));
+    Write { body: format!("header{topic}payload").into(), ..write(number, &topic, b"x") }
+}
+
+#[test]
+fn a_slice_looks_at_few_long_topics() {
+    let mut state = RetainedState::new(1 << 30);
+    state.apply(1, Entry { writes: (1..=9).map(long_write).collect(), ..Entry::default() }, &mut BTreeMap::new());
+    let (_, last) = state.slice(&"+/+/nothing".parse().unwrap(), None, 1, 0);
+    assert_eq!(last.unwrap().as_str().get(..3), Some("002"));
+}
+
+/// A message is charged for its topic once, as a part of its body.
+#[test]
+fn a_topic_is_in_memory_once_also_after_a_restart() {
+    let (mut state, mut rows) = (RetainedState::new(1 << 30), BTreeMap::new());
+    state.apply(1, Entry { writes: (1..=3).map(long_write).collect(), ..Entry::default() }, &mut rows);
+    for state in [state, RetainedState::restore(1 << 30, rows).unwrap()] {
+        let is_part = |name: &Name, message: &Message| message.body.as_ptr_range().contains(&name.as_bytes().as_ptr());
+        assert_eq!(state.messages.iter().filter(|(name, message)| is_part(name, message)).count(), 3);
+        let (found, last) = state.slice(&"#".parse().unwrap(), None, 1, 0);
+        assert!(
+            !is_part(&last.unwrap(), &found.last().unwrap().1),
+            "a reader would keep the body of a deleted message"
+        );
+    }
+}
+
+#[test]
+fn an_entry_removes_few_expired_messages_with_long_topics() {
+    let (mut state, mut rows) = (RetainedState::new(1 << 30), BTreeMap::new());
+    let writes = (1..=100).map(|number| Write { expiry: Some(1), ..long_write(number) }).collect();
+    state.apply(1, Entry { writes, ..Entry::default() }, &mut rows);
+    let mut expire = |bounds_expiry| {
+        let entry = Entry { time: 1000, bounds_expiry, ..Entry::default() }.encode();
+        state.apply(2, Entry::decode(&entry).unwrap(), &mut rows);
+        state.len()
+    };
+    assert_eq!(expire(true), 67);
+    assert_eq!(expire(false), 0, "earlier versions remove them all");
+}
+
 #[test]
 fn a_full_group_refuses_and_keeps_what_it_has() {
     let (mut state, mut rows) = (RetainedState::new(MESSAGE_OVERHEAD + 1), BTreeMap::new());
-    let entry = |write| Entry { time: 0, recovered: false, limit: None, writes: vec![write] };
+    let entry = |write| Entry { writes: vec![write], ..Entry::default() };
     assert_eq!(state.apply(1, entry(write(1, "a", b"1")), &mut rows), [Outcome::Stored]);
     assert_eq!(state.apply(2, entry(write(2, "b", b"2")), &mut rows), [Outcome::Full]);
     assert_eq!(found(&state, "#").len(), 1);
@@ -113,7 +153,7 @@ fn an_entry_that_is_proposed_again_is_refused_where_it_was_before() {
     let entry = |first: u64| {
         let topic = |number| if number == 2 { "fits" } else { "large" };
         let writes = (first..).take(MAX_WRITES).map(|number| write(number, topic(number), topic(number).as_bytes()));
-        Entry { time: 0, recovered: false, limit: Some(MESSAGE_OVERHEAD + 4), writes: writes.collect() }
+        Entry { limit: Some(MESSAGE_OVERHEAD + 4), writes: writes.collect(), ..Entry::default() }
     };
     let outcomes = state.apply(1, entry(1), &mut rows);
     assert_eq!(outcomes[..3], [Outcome::Full, Outcome::Stored, Outcome::Full]);
@@ -128,7 +168,7 @@ fn an_entry_that_is_proposed_again_is_refused_where_it_was_before() {
 #[test]
 fn replicas_with_different_configurations_judge_by_the_limit_of_the_entry() {
     let writes = vec![write(1, "a", b"1"), write(2, "b", b"2")];
-    let bytes = Entry { time: 0, recovered: false, limit: Some(MESSAGE_OVERHEAD + 1), writes }.encode();
+    let bytes = Entry { limit: Some(MESSAGE_OVERHEAD + 1), writes, ..Entry::default() }.encode();
     for configured in [0, 1 << 20] {
         let outcomes = RetainedState::new(configured).apply(1, Entry::decode(&bytes).unwrap(), &mut BTreeMap::new());
         assert_eq!(outcomes, [Outcome::Stored, Outcome::Full], "{configured}");
@@ -138,7 +178,7 @@ fn replicas_with_different_configurations_judge_by_the_limit_of_the_entry() {
 #[test]
 fn entries_with_and_without_a_limit_are_read_by_both_versions() {
     let first_format = (5_u64, vec![write(1, "a", b"1")]);
-    let entry = Entry { time: 5, recovered: false, limit: None, writes: first_format.1.clone() };
+    let entry = Entry { time: 5, writes: first_format.1.clone(), ..Entry::default() };
     assert_eq!(Entry::decode(&rows::encode(&first_format)), Ok(entry.clone()));
     let bytes = Entry { limit: Some(7), ..entry }.encode();
     assert_eq!(rows::decode_entry("retained", &bytes), Ok(first_format));
@@ -158,7 +198,7 @@ impl Group {
         self.index += 1;
         let once = Some(Once { key: key.into(), number, floor });
         let writes = vec![Write { epoch: NodeEpoch::new(self.index), once, ..write(1, "state", body) }];
-        let entry = Entry { time: 0, recovered: false, limit: Some(MESSAGE_OVERHEAD + 10), writes }.encode();
+        let entry = Entry { limit: Some(MESSAGE_OVERHEAD + 10), writes, ..Entry::default() }.encode();
         self.state.apply(self.index, Entry::decode(&entry).unwrap(), &mut self.rows)[0]
     }
 
@@ -208,7 +248,7 @@ fn the_oldest_keys_of_writes_are_forgotten_in_the_same_order_after_a_restart() {
 fn after_a_recovery_a_key_that_is_used_again_is_stored() {
     let mut group = Group::default();
     group.write("w:0:1", 1, 0, b"before");
-    let recovery = Entry { time: 0, recovered: true, limit: None, writes: vec![] }.encode();
+    let recovery = Entry { recovered: true, ..Entry::default() }.encode();
     group.state.apply(2, Entry::decode(&recovery).unwrap(), &mut group.rows);
     group.restart();
     assert_eq!(group.write("w:0:1", 1, 0, b"after"), Outcome::Stored);

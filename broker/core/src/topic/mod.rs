@@ -75,6 +75,12 @@ impl Name {
         self.as_bytes().first() == Some(&b'$')
     }
 
+    /// Returns a copy with bytes of its own, which does not keep a larger buffer in memory.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        Self(self.0.detached())
+    }
+
     /// Returns the shared text.
     pub fn into_inner(self) -> MqttStr {
         self.0

@@ -11,6 +11,9 @@ use bytes::Bytes;
 
 use super::{Filter, Name, split_level};
 
+/// Bytes of two names that are compared at a time while they are equal. Clients can make names that share 65,000 bytes.
+const CHUNK_BYTES: usize = 128;
+
 /// Map from names to values that finds all names that match a filter.
 #[derive(Debug, Clone)]
 pub struct Names<V> {
@@ -30,16 +33,18 @@ impl Key {
         Self { topic, after: false }
     }
 
-    /// Orders `/` before every other byte: `a` is followed by `a/b` and only then by `a!`.
-    fn ranks(&self) -> impl Iterator<Item = u16> {
+    /// Ranks of the bytes behind the first `skipped`. `/` is before every other byte: `a` is followed by `a/b` and only then by `a!`.
+    fn ranks(&self, skipped: usize) -> impl Iterator<Item = u16> {
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { u16::from(*byte) + 2 };
-        self.topic.iter().map(rank).chain(self.after.then_some(1))
+        self.topic.iter().skip(skipped).map(rank).chain(self.after.then_some(1))
     }
 }
 
 impl Ord for Key {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.ranks().cmp(other.ranks())
+        let chunks = self.topic.chunks_exact(CHUNK_BYTES).zip(other.topic.chunks_exact(CHUNK_BYTES));
+        let common = chunks.take_while(|(mine, theirs)| mine == theirs).count() * CHUNK_BYTES;
+        self.ranks(common).cmp(other.ranks(common))
     }
 }
 
@@ -180,7 +185,26 @@ mod tests {
         assert!(long < short * 100, "{long:?} against {short:?}");
     }
 
+    #[test]
+    fn names_with_a_long_common_beginning_are_not_compared_byte_by_byte() {
+        let [one, other] = ["1", "2"].map(|end| Key::of(("a".repeat(65_000) + end).into()));
+        let compared = fastest(|| assert!(one < other));
+        let byte_by_byte = fastest(|| assert!(one.ranks(0).lt(other.ranks(0))));
+        assert!(compared * 4 < byte_by_byte, "{compared:?} against {byte_by_byte:?}");
+    }
+
     proptest! {
+        #[test]
+        fn the_order_does_not_depend_on_the_length_of_the_common_beginning(
+            common in 0..3 * CHUNK_BYTES,
+            ends in any::<[bool; 2]>(),
+            rests in ["[/a!]{0,3}", "[/a!]{0,3}"],
+        ) {
+            let key = |rest: &str, after| Key { topic: ("a".repeat(common) + rest).into(), after };
+            let (one, other) = (key(&rests[0], ends[0]), key(&rests[1], ends[1]));
+            prop_assert_eq!(one.cmp(&other), one.ranks(0).cmp(other.ranks(0)));
+        }
+
         #[test]
         fn agrees_with_a_list(names in prop::collection::btree_set(any_name(), 0..60), filter in any_filter()) {
             let mut index = Names::new();

@@ -24,7 +24,7 @@ pub fn recover<'a>(config: &'a Config, identity: &'a Identity, log: &'a Log) -> 
         let node = identity.node();
         let mut commands = BTreeMap::from([
             (GroupId::META, Command::Recover { survivor: node }.encode()),
-            (GroupId::RETAINED, retained::Entry { time: 0, recovered: true, limit: None, writes: vec![] }.encode()),
+            (GroupId::RETAINED, retained::Entry { recovered: true, ..retained::Entry::default() }.encode()),
         ]);
         // A shard that has lost entries gives out the numbers of wills and QoS 2 publishes again. The others must not take these
         // for repetitions.

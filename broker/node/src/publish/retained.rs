@@ -249,7 +249,9 @@ impl RetainedMessages {
 
     /// Encodes an entry with the present group time and the limit of this node.
     fn entry(&self, writes: Vec<Write>) -> bytes::Bytes {
-        Entry { time: self.replica.time(), recovered: false, limit: Some(self.replica.limit), writes }.encode()
+        let (time, limit) = (self.replica.time(), Some(self.replica.limit));
+
+        Entry { time, limit, recovered: false, bounds_expiry: false, writes }.encode()
     }
 
     /// Proposes a batch until it has an outcome or its epoch is over.

@@ -1,13 +1,9 @@
-//! Measures the longest apply of a shard under the loads that are most work for their size.
-//!
-//! `cargo run --release -p covey-core --example apply_bench`
+//! Loads of a shard.
 //!
 //! Each load is applied in two ways: in entries that only their number of operations bounds, and in entries that
 //! [`ShardState::work`] bounds too, as a leader makes them.
 
-#![expect(clippy::unwrap_used, clippy::print_stdout, clippy::disallowed_types, reason = "a measurement, not a product")]
-
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use covey_codec::QoS;
@@ -17,27 +13,11 @@ use covey_core::shard::{
 };
 use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
 
+use crate::Collected;
+
 /// Most operations that a leader puts into an entry.
 const MAX_OPERATIONS: usize = 256;
 const NODE: NodeId = NodeId::new(1);
-
-/// Changes of rows by key, as a node collects them for a checkpoint.
-#[derive(Default)]
-struct Collected(HashMap<Vec<u8>, Option<Vec<u8>>>);
-
-impl covey_core::Rows for Collected {
-    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.put(key, value);
-    }
-
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.0.insert(key, Some(value));
-    }
-
-    fn delete(&mut self, key: Vec<u8>) {
-        self.0.insert(key, None);
-    }
-}
 
 /// Applies the operations, and returns the times of the longest entry and of all.
 fn apply(state: &mut ShardState, operations: Vec<Operation>, most_work: usize) -> (Duration, Duration) {
@@ -127,7 +107,7 @@ fn measure(what: &str, load: impl Fn(usize) -> (Vec<Vec<Operation>>, Vec<Operati
     println!("| {what} | {by_count} | {by_work} |");
 }
 
-fn main() {
+pub(crate) fn report() {
     println!("| Load of one shard | Longest entry, by count | By work |\n|---|---:|---:|");
     let broadcast = |sessions, count| {
         (vec![claims(sessions, 0), subscribes(sessions, 1, |_| vec!["all".into()])], messages(count, "all", None))
