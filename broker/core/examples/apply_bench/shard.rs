@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use covey_codec::QoS;
 use covey_core::shard::{
-    Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
-    SWEPT_SUBSCRIPTIONS, SenderSeq, ShardState, Subscription, WantRetained,
+    BOUNDED_FILTERS, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
+    SenderSeq, ShardState, Subscription, WantRetained,
 };
 use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
 
@@ -96,7 +96,7 @@ fn measure(what: &str, load: impl Fn(usize) -> (Vec<Vec<Operation>>, Vec<Operati
         [(usize::MAX, usize::MAX), (FILTERS_PER_OPERATION, ENTRY_WORK)].map(|(part, most_work)| {
             let mut rounds: [_; 5] = std::array::from_fn(|_| {
                 let (mut state, (preparation, measured)) = (ShardState::default(), load(part));
-                apply(&mut state, vec![Operation::Upgrade { level: SWEPT_SUBSCRIPTIONS }], ENTRY_WORK);
+                apply(&mut state, vec![Operation::Upgrade { level: BOUNDED_FILTERS }], ENTRY_WORK);
                 apply(&mut state, preparation.concat(), ENTRY_WORK);
                 apply(&mut state, measured, most_work)
             });

@@ -374,7 +374,8 @@ impl RetainedState {
         let (mut found, mut bytes, mut visits, mut topic_bytes, mut last) = (Vec::new(), 0, 0, 0, None);
         self.messages.search(filter, after, |name, message| {
             visits += 1;
-            topic_bytes += name.as_bytes().len();
+            // Each visit also reads the filter.
+            topic_bytes += name.as_bytes().len().max(filter.as_bytes().len());
             if let Some(message) = message.filter(|message| message.index <= as_of).and_then(|message| message.at(now))
             {
                 bytes += message.body.len();

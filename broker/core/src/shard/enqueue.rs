@@ -9,16 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use super::bodies::{Body, References};
 use super::command::{Enqueue, Outcome, Publication, SenderSeq};
-use super::session::{Awaited, SessionId, Slot, slot_key};
+use super::session::{SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
 use crate::subscriptions::{self, Match};
-use crate::topic::{Filter, Name};
+use crate::topic::Name;
 
 /// Bytes that a queued message is charged besides its body and topic.
 const SLOT_BYTES: usize = 64;
-/// Most bytes of the live copies that are noted for all subscriptions of a session.
-const LIVE_COPY_BYTES: usize = 1 << 20;
 
 /// Which sessions and shares get a message outside the log. Sent as its number: the lowest QoS that is left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,31 +124,6 @@ impl ShardState {
         matches
     }
 
-    /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    ///
-    /// Above [`LIVE_COPY_BYTES`] the oldest notes go. A note matters only until the leader has applied the write, after which it
-    /// does not read the message that the write replaces.
-    fn note_live_copy(&mut self, id: SessionId, name: &Name, index: u64) {
-        let limit = if self.has_bounded_entries() { LIVE_COPY_BYTES } else { usize::MAX };
-        let Some(session) = self.sessions.get_mut(&id) else { return };
-        // Without a holder no retained messages are read for the session; what is read after the next claim is not
-        // older than this message.
-        if session.profile.holder.is_none() {
-            return;
-        }
-        let mut bytes: usize = session.awaiting.values().map(|awaited| awaited.live.bytes()).sum();
-        for (filter, Awaited { live, .. }) in &mut session.awaiting {
-            let others = bytes - live.bytes();
-            if filter.parse::<Filter>().is_ok_and(|filter| filter.matches(name)) && live.note(name.as_str(), index) {
-                if others + live.bytes() > limit {
-                    live.shrink_to(limit.saturating_sub(others) / 2);
-                }
-                bytes = others + live.bytes();
-                self.dirty.subscriptions.insert((id, filter.clone()));
-            }
-        }
-    }
-
     /// Appends the message to every matching inbox that has room; returns the number of those. `is_retained` marks a retained
     /// message for a new subscription.
     fn store(
@@ -213,12 +186,12 @@ impl ShardState {
         let keeps_position = self.has_bounded_entries();
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
         let Some(options) = session.profile.subscriptions.get(filter).copied() else { return Outcome::Known(false) };
-        let Some(awaited) = session.awaiting.get_mut(filter) else { return Outcome::Known(false) };
-        let live = awaited.live.clone();
+        let Some(awaited) = session.awaiting.get(filter) else { return Outcome::Known(false) };
+        let (live, limit) = (awaited.live.clone(), self.note_limit(id).unwrap_or(usize::MAX));
         if last {
-            session.awaiting.remove(filter);
+            self.change_awaiting(id, |awaiting| awaiting.remove(filter));
         } else if let Some(message) = messages.last().filter(|_| keeps_position) {
-            awaited.after = Some(message.topic.clone());
+            self.change_awaiting(id, |awaiting| awaiting.set_position(filter, &message.topic, limit));
         }
         self.dirty.subscriptions.insert((id, filter.into()));
         let mut missed = 0;

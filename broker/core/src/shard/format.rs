@@ -6,8 +6,9 @@ use bytes::Bytes;
 use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 
+use super::awaiting::{Awaited, Awaiting};
 use super::keys::Seen;
-use super::session::{Awaited, Awaiting, Receiving, subscription_key};
+use super::session::{Receiving, subscription_key};
 use super::share::Common;
 use super::state::{Header, Sender};
 use super::*;
@@ -265,7 +266,7 @@ fn rows(samples: &mut Samples) {
     samples.add("row.q", &Receiving { last: 1066, numbers: BTreeMap::from([(1067, 1068), (1069, 1070)]) });
     let mut live = LiveIndexes::default();
     live.note("a/b", 1071);
-    let awaiting = Awaiting::from([("a/+".into(), Awaited { live, after: None })]);
+    let awaiting = Awaiting::from(BTreeMap::from([("a/+".into(), Awaited { live, after: None })]));
     samples.add("row.a", &awaiting);
     samples.add(
         "row.p",

@@ -11,6 +11,7 @@
 //! ```
 
 mod acknowledge;
+mod awaiting;
 mod bodies;
 mod claim;
 mod command;
@@ -34,7 +35,7 @@ pub use command::{
     Subscription, WantRetained, Will,
 };
 pub use enqueue::Qos0Receivers;
-pub use quota::QueueLimits;
+pub use quota::{BOUNDED_FILTERS, QueueLimits};
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};

@@ -10,7 +10,10 @@ use super::session::{SessionId, Slot};
 use super::state::ShardState;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{route_bytes, subscription_bytes};
+use crate::topic::Filter;
 
+/// Format level from which a shard bounds the patterns of its filters, the members of its shares, and the notes about retained messages.
+pub const BOUNDED_FILTERS: u32 = 7;
 /// Bytes of memory that a slot is charged. In a long queue it takes a sixth of that, and alone in its chunk about as much.
 const SLOT_BYTES: u64 = 64;
 /// The same for a body, whatever its size. One with several references takes that, with the spare capacity of the table of bodies.
@@ -36,6 +39,11 @@ impl Slot {
     pub(super) fn index_bytes(&self) -> u64 {
         SLOT_BYTES + size_of_val(self.identifiers.as_slice()) as u64
     }
+}
+
+/// Returns the bytes of memory that a member of a share is charged.
+pub(super) fn member_bytes(client: &str) -> u64 {
+    client.len() as u64 + 128
 }
 
 impl Will {
@@ -64,7 +72,8 @@ impl ShardState {
     /// Estimates the bytes that all rows of the shard take on disk.
     pub fn row_bytes(&self) -> u64 {
         let profiles = PROFILE_BYTES * (self.sessions.len() + self.wills.len()) as u64;
-        self.bodies.bytes() + self.slot_bytes + self.subscription_bytes + 2 * self.keys.bytes() + profiles
+        let subscriptions = self.subscription_bytes + self.member_bytes + self.note_bytes as u64;
+        self.bodies.bytes() + self.slot_bytes + subscriptions + 2 * self.keys.bytes() + profiles
     }
 
     /// Applies [`Operation::LimitQueues`](super::Operation::LimitQueues). Queued messages stay.
@@ -90,7 +99,7 @@ impl ShardState {
 
     /// Returns the bytes that subscriptions, shares and their routes are charged.
     pub fn subscription_bytes(&self) -> u64 {
-        self.subscription_bytes
+        self.subscription_bytes + if self.has_bounded_filters() { self.member_bytes } else { 0 }
     }
 
     /// Returns the limit of [`subscription_bytes`](Self::subscription_bytes); `None` before a leader has set one.
@@ -107,7 +116,30 @@ impl ShardState {
 
     /// Returns whether one more subscription or share with this text fits. Its filter is assumed to be new.
     pub(super) fn has_room_for_filter(&self, text: &str) -> bool {
-        let needed = subscription_bytes(text) + route_bytes(text);
-        self.subscription_limit.is_none_or(|limit| self.subscription_bytes + needed <= limit)
+        self.has_room_for(subscription_bytes(text) + route_bytes(text))
+    }
+
+    /// Returns whether a share may get this client as a new member.
+    pub(super) fn has_room_for_member(&self, client: &str) -> bool {
+        !self.has_bounded_filters() || self.has_room_for(member_bytes(client))
+    }
+
+    fn has_room_for(&self, bytes: u64) -> bool {
+        self.subscription_limit.is_none_or(|limit| self.subscription_bytes() + bytes <= limit)
+    }
+
+    /// Returns whether the shard follows the rules of [`BOUNDED_FILTERS`].
+    pub(super) fn has_bounded_filters(&self) -> bool {
+        self.format_level >= BOUNDED_FILTERS
+    }
+
+    /// Returns the levels of the [patterns](crate::topic::Patterns) of all subscriptions and shares.
+    pub fn pattern_levels(&self) -> usize {
+        self.tree.patterns().levels()
+    }
+
+    /// Returns whether messages may be matched with one more filter like this one.
+    pub(super) fn has_room_for_pattern(&self, filter: &Filter) -> bool {
+        !self.has_bounded_filters() || self.tree.patterns().has_room_for(filter)
     }
 }

@@ -29,9 +29,9 @@ use std::collections::BTreeSet;
 
 use covey_types::{InboxSeq, NodeId};
 
+use super::awaiting::{Awaited, Awaiting, StoredSubscription};
 use super::command::Will;
-use super::session::{Awaited, Awaiting, Counters, Inbox, Profile, Receiving, Session, SessionId, Slot};
-use super::session::{StoredSubscription, subscription_key};
+use super::session::{Counters, Inbox, Profile, Receiving, Session, SessionId, Slot, subscription_key};
 use super::state::{Dirty, Header, Sender, ShardState, matched};
 use super::sweep::SWEPT_SUBSCRIPTIONS;
 use crate::rows::{self, Rows, Unreadable};
@@ -152,6 +152,7 @@ impl ShardState {
         if !state.discarded_subscriptions.is_empty() && state.format_level < SWEPT_SUBSCRIPTIONS {
             return Err(Unreadable { kind: 'u' });
         }
+        state.note_bytes = state.sessions.values().map(|session| session.awaiting.bytes()).sum();
         state.bodies.finish_restoring();
         state.find_abandoned();
         state.dirty = Dirty::default();
@@ -189,7 +190,9 @@ impl ShardState {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.profile.subscriptions.insert(filter.into(), options);
             session.filter_bytes += filter.len();
-            session.awaiting.extend(awaited.map(|(live, after)| (filter.into(), Awaited { live, after })));
+            if let Some((live, after)) = awaited {
+                session.awaiting.insert(filter.into(), Awaited { live, after });
+            }
         } else {
             self.discarded_subscriptions.entry(id).or_default().insert(filter.into(), options);
         }

@@ -6,9 +6,9 @@ use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
+use super::awaiting::Awaiting;
 use super::command::Will;
 use super::slots::{Numbered, Slots};
-use crate::live_copies::LiveIndexes;
 use crate::rows;
 use crate::subscriptions::Options;
 
@@ -118,22 +118,6 @@ pub(super) struct Receiving {
     pub(super) numbers: BTreeMap<u16, u64>,
 }
 
-/// Filters whose retained messages are still to come. Below format level 4 this is the value of a row `a`.
-pub(super) type Awaiting = BTreeMap<Box<str>, Awaited>;
-
-/// Progress of the retained messages for one subscription.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Awaited {
-    /// Live copies that were delivered meanwhile.
-    pub(super) live: LiveIndexes,
-    /// Topic of the last retained message that was delivered. A row `a` does not have it.
-    #[serde(skip)]
-    pub(super) after: Option<Box<str>>,
-}
-
-/// Value of a row `u`: the options of a subscription, and the fields of [`Awaited`] while retained messages are to come.
-pub(super) type StoredSubscription = (Options, Option<(LiveIndexes, Option<Box<str>>)>);
-
 /// A session. Only durable sessions have subscriptions and an inbox here.
 #[derive(Debug)]
 pub struct Session {
@@ -178,7 +162,7 @@ impl Session {
 
     /// Returns the number of topics that are noted for its subscriptions that await retained messages.
     pub fn live_copies(&self) -> usize {
-        self.awaiting.values().map(|awaited| awaited.live.len()).sum()
+        self.awaiting.live_copies()
     }
 
     /// Returns whether the session is offline and its expiry has passed at shard time `now` (milliseconds).

@@ -11,6 +11,7 @@ use covey_types::{InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::command::{Join, Outcome, Subscribed};
+use super::quota::member_bytes;
 use super::session::{Inbox, Limits, SessionId};
 use super::state::{Effect, ShardState};
 use crate::capacity::Shrink as _;
@@ -88,11 +89,12 @@ impl ShardState {
             return Outcome::Stale;
         }
         let id = match self.share_ids.get(&text) {
-            Some(id) => *id,
+            Some(id) if self.is_member(*id, &client) || self.has_room_for_member(&client) => *id,
+            Some(_) => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
             None if !self.has_room_for_filter(&text) => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
             None => match Share::new(Common { text, limits, joined: 0 }) {
-                Some(share) => self.add_share(share),
-                None => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
+                Some(share) if self.has_room_for_pattern(&share.filter) => self.add_share(share),
+                _ => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
             },
         };
         let Some(share) = self.shares.get_mut(&id) else { return Outcome::Stale };
@@ -106,6 +108,10 @@ impl ShardState {
         rows.put(member_key(id, &client), rows::encode(&member));
         self.set_member(id, client, Some(member));
         Outcome::Subscribed(vec![Subscribed::Granted { qos: options.qos, awaits_retained: false }])
+    }
+
+    fn is_member(&self, id: ShareId, client: &str) -> bool {
+        self.shares.get(&id).is_some_and(|share| share.members.contains_key(client))
     }
 
     fn add_share(&mut self, share: Share) -> ShareId {
@@ -124,15 +130,17 @@ impl ShardState {
     /// Adds, replaces or removes a member, and matches messages with the highest QoS of all members.
     fn set_member(&mut self, id: ShareId, client: Box<str>, member: Option<Member>) {
         let Some(share) = self.shares.get_mut(&id) else { return };
-        let before = share.counts.highest();
+        let (before, bytes) = (share.counts.highest(), member_bytes(&client));
         let former = match member {
             Some(member) => {
+                self.member_bytes += bytes;
                 share.counts.add(member.options.qos);
                 share.members.insert(client, member)
             }
             None => share.members.remove(&client),
         };
         if let Some(former) = former {
+            self.member_bytes -= bytes;
             share.counts.remove(former.options.qos);
         }
         let (after, filter) = (share.counts.highest(), share.filter.clone());

@@ -9,11 +9,12 @@ use covey_codec::QoS;
 use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
+use super::awaiting::Awaited;
 use super::bodies::Bodies;
 use super::command::{End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
 use super::keys::Keys;
 use super::quota::QueueLimits;
-use super::session::{Awaited, Holder, Inbox, Session, SessionId};
+use super::session::{Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
@@ -91,8 +92,12 @@ pub struct ShardState {
     pub(super) filters: BTreeMap<Box<str>, QosCounts>,
     /// Bytes that subscriptions, shares and routes are charged.
     pub(super) subscription_bytes: u64,
+    /// Bytes that the members of shares are charged. They count as subscriptions from format level 7 on.
+    pub(super) member_bytes: u64,
     /// Limit of those bytes; `None` before the first [`Operation::LimitSubscriptions`].
     pub(super) subscription_limit: Option<u64>,
+    /// Bytes that the notes of subscriptions that await retained messages are charged.
+    pub(super) note_bytes: usize,
     /// Bytes that all slots are charged, those of discarded inboxes included.
     pub(super) slot_bytes: u64,
     /// Limits of the index of all queues; `None` before the first [`Operation::LimitQueues`].
@@ -271,6 +276,7 @@ impl ShardState {
     /// section 3.1.3.2.2).
     pub(super) fn remove_session(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
+        self.note_bytes -= session.awaiting.bytes();
         self.clients.remove(&session.profile.client);
         self.clients.shrink_if_sparse();
         let user = &session.profile.principal;
@@ -327,10 +333,10 @@ impl ShardState {
     }
 
     fn subscribe_one(&mut self, id: SessionId, wanted: &Subscription) -> Subscribed {
-        let has_room = self.has_room_for_filter(&wanted.filter);
-        let (Some(session), Ok(filter)) = (self.sessions.get_mut(&id), matched(&wanted.filter)) else {
-            return Subscribed::LimitReached;
-        };
+        let Ok(filter) = matched(&wanted.filter) else { return Subscribed::LimitReached };
+        let has_room = self.has_room_for_filter(&wanted.filter)
+            && filter.as_ref().is_none_or(|filter| self.has_room_for_pattern(filter));
+        let Some(session) = self.sessions.get_mut(&id) else { return Subscribed::LimitReached };
         let profile = &mut session.profile;
         let known = profile.subscriptions.contains_key(&wanted.filter);
         if !known {
@@ -353,12 +359,13 @@ impl ShardState {
             WantRetained::Never => false,
         };
         if awaits_retained {
-            session.awaiting.insert(wanted.filter.clone(), Awaited::default());
+            self.change_awaiting(id, |awaiting| awaiting.insert(wanted.filter.clone(), Awaited::default()));
         }
-        if let Some(former) = former {
-            self.forget_filter(id, &wanted.filter, former.qos);
-        }
+        // This replaces a former subscription in the tree. A removal would join and split the labels of its neighbours, which may be long.
         self.match_filter(id, &filter, wanted.options);
+        if let Some((former, counts)) = former.zip(self.filters.get_mut(&wanted.filter)) {
+            counts.remove(former.qos);
+        }
         Subscribed::Granted { qos: wanted.options.qos, awaits_retained }
     }
 
@@ -366,8 +373,8 @@ impl ShardState {
         let Some((id, _)) = self.held(client, owner) else { return Outcome::Stale };
         let mut existed = Vec::with_capacity(filters.len());
         for filter in filters {
+            self.change_awaiting(id, |awaiting| awaiting.remove(filter));
             let former = self.sessions.get_mut(&id).and_then(|session| {
-                session.awaiting.remove(filter);
                 let former = session.profile.subscriptions.remove(filter)?;
                 session.filter_bytes -= filter.len();
                 Some(former)

@@ -15,25 +15,35 @@ use crate::topic::Name;
 pub const ENTRY_WORK: usize = 4096;
 /// Work of adding or removing a subscription.
 const SUBSCRIPTION_WORK: usize = 4;
+/// Bytes of filters that are parsed and looked up in one unit of work.
+const FILTER_BYTES_PER_WORK: usize = 128;
 /// Sessions whose holder is looked at in one unit of work.
 const LOOKS_PER_WORK: usize = 16;
+/// Levels of filters that a match compares in one unit of work.
+const STEPS_PER_WORK: usize = 8;
 /// Most filters that an operation should add or remove. Its proposer splits a longer list.
 pub const FILTERS_PER_OPERATION: usize = ENTRY_WORK / SUBSCRIPTION_WORK;
 
 impl ShardState {
     /// Estimates the work of applying the operation to this state, in the units of [`ENTRY_WORK`].
     pub fn work(&self, operation: &Operation) -> usize {
-        let subscriptions_of =
-            |client| self.session_of(client).map_or(0, |(_, session)| session.profile.subscriptions.len());
+        let subscriptions_of = |client| {
+            let session = self.session_of(client).map(|(_, session)| session);
+            session.map_or(0, |session| filter_work(session.profile.subscriptions.len(), session.filter_bytes))
+        };
         1 + match operation {
             Operation::Enqueue(Enqueue { publication, .. }) => self.matching_work(publication),
-            Operation::Subscribe { subscriptions, .. } => SUBSCRIPTION_WORK * subscriptions.len(),
-            Operation::Unsubscribe { filters, .. } => SUBSCRIPTION_WORK * filters.len(),
+            Operation::Subscribe { subscriptions, .. } => {
+                filter_work(subscriptions.len(), subscriptions.iter().map(|one| one.filter.len()).sum())
+            }
+            Operation::Unsubscribe { filters, .. } => {
+                filter_work(filters.len(), filters.iter().map(|one| one.len()).sum())
+            }
             // Each of them may end the session. Many subscriptions are swept, but a claim also copies them into its outcome.
             Operation::Claim(Claim { client, .. })
             | Operation::End(End { client, .. })
             | Operation::Expire { client, .. }
-            | Operation::Withdraw { client, .. } => SUBSCRIPTION_WORK * subscriptions_of(client),
+            | Operation::Withdraw { client, .. } => subscriptions_of(client),
             Operation::Acknowledge { ranges, .. } => {
                 let counts = ranges.iter().map(|(low, high)| high.since(*low).min(ENTRY_WORK as u64) + 1);
                 usize::try_from(counts.sum::<u64>()).unwrap_or(ENTRY_WORK)
@@ -61,20 +71,29 @@ impl ShardState {
         }
     }
 
-    /// Counts the subscriptions that match a message. A retained one that is queued for a connected session is also compared with each
-    /// of its subscriptions that awaits retained messages.
+    /// Counts the steps of the match of a message, and the subscriptions that it finds. A retained one that is queued for a connected
+    /// session is also compared with each of its subscriptions that awaits retained messages.
     fn matching_work(&self, message: &Publication) -> usize {
         let Ok(name) = message.topic.parse::<Name>() else { return 0 };
         let (mut matches, mut awaiting) = (0, BTreeMap::new());
-        self.tree.matches(&name, |id, options| {
+        let steps = self.tree.matches(&name, |id, options| {
             matches += 1;
             if message.retained_index.is_some()
                 && options.qos > QoS::AtMostOnce
                 && let Some(session) = self.sessions.get(id).filter(|session| session.profile.holder.is_some())
+                && !session.awaiting.is_empty()
             {
-                awaiting.insert(*id, session.awaiting.len());
+                awaiting.insert(
+                    *id,
+                    session.awaiting.len() + (session.filter_bytes + session.awaiting.bytes()) / FILTER_BYTES_PER_WORK,
+                );
             }
         });
-        matches + awaiting.values().sum::<usize>()
+        steps / STEPS_PER_WORK + matches + awaiting.values().sum::<usize>()
     }
+}
+
+/// Returns the work of adding or removing filters, which have these bytes together.
+fn filter_work(count: usize, bytes: usize) -> usize {
+    SUBSCRIPTION_WORK * count + bytes / FILTER_BYTES_PER_WORK
 }

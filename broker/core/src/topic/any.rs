@@ -22,6 +22,11 @@ pub(crate) fn any_filter() -> impl Strategy<Value = Filter> {
     })
 }
 
+/// Returns a filter of 16 levels, which has `+` for each bit that is set and else `a`. All of them match one topic.
+pub(crate) fn wildcards(bits: u16) -> String {
+    (0..16).map(|level| if bits >> level & 1 == 0 { "a" } else { "+" }).collect::<Vec<_>>().join("/")
+}
+
 /// Returns the shortest time of five runs. Tests compare two such times, so that the load of the machine does not matter.
 #[expect(clippy::disallowed_types, reason = "the test reads the clock, not the state machine")]
 pub(crate) fn fastest(mut work: impl FnMut()) -> std::time::Duration {

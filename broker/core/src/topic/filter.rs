@@ -14,6 +14,42 @@ use super::{Error, Name, levels};
 #[serde(try_from = "String", into = "String")]
 pub struct Filter(MqttStr);
 
+/// A name that is split into its levels, for matches with many filters. A level can have 65,535 bytes, and is searched only once.
+#[derive(Debug)]
+pub struct SplitName<'a> {
+    name: &'a Name,
+    levels: Vec<&'a [u8]>,
+}
+
+impl<'a> SplitName<'a> {
+    /// Splits the name.
+    pub fn new(name: &'a Name) -> Self {
+        Self { name, levels: name.levels().collect() }
+    }
+
+    /// Returns whether a filter matches the name. It takes the bytes of a [`Filter`], so that stored texts need no check.
+    pub fn is_matched_by(&self, filter: &[u8]) -> bool {
+        matches_levels(filter, self.name.is_reserved(), self.levels.iter().copied())
+    }
+}
+
+/// Returns whether a filter matches a name with these levels (section 4.7).
+fn matches_levels<'a>(filter: &[u8], is_reserved: bool, mut names: impl Iterator<Item = &'a [u8]>) -> bool {
+    if is_reserved && matches!(filter.first(), Some(b'+' | b'#')) {
+        return false;
+    }
+    for level in levels(filter) {
+        if level == b"#" {
+            return true;
+        }
+        match names.next() {
+            Some(name) if level == b"+" || level == name => {}
+            _ => return false,
+        }
+    }
+    names.next().is_none()
+}
+
 impl Filter {
     /// Checks and wraps a text. The bytes are shared, not copied.
     ///
@@ -49,20 +85,7 @@ impl Filter {
 
     /// Returns whether the filter matches the name (section 4.7).
     pub fn matches(&self, name: &Name) -> bool {
-        if name.is_reserved() && self.begins_with_wildcard() {
-            return false;
-        }
-        let mut names = name.levels();
-        for level in self.levels() {
-            if level == b"#" {
-                return true;
-            }
-            match names.next() {
-                Some(name) if level == b"+" || level == name => {}
-                _ => return false,
-            }
-        }
-        names.next().is_none()
+        matches_levels(self.as_bytes(), name.is_reserved(), name.levels())
     }
 
     /// Returns whether this filter matches every name that `other` matches.

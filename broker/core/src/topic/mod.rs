@@ -13,6 +13,7 @@
 pub(crate) mod any;
 mod filter;
 mod names;
+mod patterns;
 mod tree;
 
 use std::fmt;
@@ -24,8 +25,9 @@ use serde::{Deserialize, Serialize};
 
 pub use covey_codec::topic::Error as SyntaxError;
 
-pub use self::filter::Filter;
+pub use self::filter::{Filter, SplitName};
 pub use self::names::Names;
+pub use self::patterns::{PATTERN_LEVELS, Patterns};
 pub use self::tree::Tree;
 
 /// Reason why a text is not a name, filter or subscription.

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Filter, Name, levels, split_level};
+use super::{Filter, Name, Patterns, levels, split_level};
 use crate::capacity::{Shrink as _, is_sparse};
 
 const ROOT: usize = 0;
@@ -21,6 +21,8 @@ pub struct Tree<K, V> {
     free: Vec<usize>,
     /// Number of values.
     len: usize,
+    /// Patterns of the filters of the values.
+    patterns: Patterns,
 }
 
 /// A node of the trie.
@@ -92,7 +94,7 @@ impl<K, V> Node<K, V> {
 
 impl<K, V> Default for Tree<K, V> {
     fn default() -> Self {
-        Self { nodes: vec![Node::new(ROOT, b"")], free: Vec::new(), len: 0 }
+        Self { nodes: vec![Node::new(ROOT, b"")], free: Vec::new(), len: 0, patterns: Patterns::default() }
     }
 }
 
@@ -110,6 +112,11 @@ impl<K: Ord, V> Tree<K, V> {
     /// Returns whether there are no values.
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// Returns the patterns of the filters. The tree counts them; its owner refuses filters for which they have no room.
+    pub fn patterns(&self) -> &Patterns {
+        &self.patterns
     }
 
     /// Sets the value of `key` under `filter` and returns the previous one.
@@ -130,7 +137,10 @@ impl<K: Ord, V> Tree<K, V> {
         let node = self.node_mut(at);
         let values = if below { &mut node.below } else { &mut node.exact };
         let former = values.insert(key, value);
-        self.len += usize::from(former.is_none());
+        if former.is_none() {
+            self.len += 1;
+            self.patterns.add(filter);
+        }
         former
     }
 
@@ -141,6 +151,7 @@ impl<K: Ord, V> Tree<K, V> {
         let values = if below { &mut node.below } else { &mut node.exact };
         let value = values.remove(key)?;
         self.len -= 1;
+        self.patterns.remove(filter);
         self.prune(at);
         if is_sparse(self.nodes.len() - self.free.len(), self.nodes.len()) {
             self.compact();
@@ -157,16 +168,16 @@ impl<K: Ord, V> Tree<K, V> {
     }
 
     /// Calls `visit` for every value whose filter matches `name`. A key with several matching filters is visited once
-    /// for each.
-    pub fn matches<'a>(&'a self, name: &Name, mut visit: impl FnMut(&'a K, &'a V)) {
+    /// for each. Returns the steps that it took: the levels of filters that it compared with the name.
+    pub fn matches<'a>(&'a self, name: &Name, mut visit: impl FnMut(&'a K, &'a V)) -> usize {
         if self.is_empty() {
-            return;
+            return 0;
         }
         let mut visit_all = |values: &'a BTreeMap<K, V>| values.iter().for_each(|(key, value)| visit(key, value));
         // Split once: thousands of nodes may look at the same level, which may be long.
         let levels: Vec<&[u8]> = name.levels().collect();
         // Each node is reached by one path of levels, so it is visited at most once.
-        let mut open = vec![(ROOT, levels.as_slice())];
+        let (mut open, mut steps) = (vec![(ROOT, levels.as_slice())], 0);
         while let Some((at, rest)) = open.pop() {
             let node = self.node(at);
             // Filters that begin with a wildcard are children of the root [MQTT-4.7.2-1].
@@ -180,11 +191,12 @@ impl<K: Ord, V> Tree<K, V> {
             };
             let literal = if level.len() <= node.longest { node.literal.get(level).copied() } else { None };
             for child in literal.into_iter().chain(node.plus.filter(|_| wildcards)) {
-                if let Some(rest) = follow(&self.node(child).label, rest) {
+                if let Some(rest) = follow(&self.node(child).label, rest, &mut steps) {
                     open.push((child, rest));
                 }
             }
         }
+        steps
     }
 
     fn find(&self, filter: &Filter) -> Option<(usize, bool)> {
@@ -314,9 +326,11 @@ fn split_common<'a>(label: &[u8], path: &'a [u8]) -> (usize, bool, Option<&'a [u
     (common, label_rest.is_some(), path_rest)
 }
 
-/// Matches the levels of a label with the first levels of a name, and returns the others; `None` if they differ.
-fn follow<'a, 'b>(label: &[u8], mut name: &'a [&'b [u8]]) -> Option<&'a [&'b [u8]]> {
+/// Matches the levels of a label with the first levels of a name, and returns the others; `None` if they differ. Adds the
+/// compared levels to `steps`.
+fn follow<'a, 'b>(label: &[u8], mut name: &'a [&'b [u8]], steps: &mut usize) -> Option<&'a [&'b [u8]]> {
     for wanted in levels(label) {
+        *steps += 1;
         let (level, rest) = name.split_first()?;
         if wanted != b"+" && wanted != *level {
             return None;

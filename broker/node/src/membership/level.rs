@@ -14,7 +14,7 @@ use super::Membership;
 use crate::network::Reports;
 
 /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 6;
+pub(super) const OWN: u32 = 7;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -39,6 +39,10 @@ impl FormatLevel {
     pub(crate) const QUEUE_LIMITS: u32 = 5;
     /// Shards spread the end of many subscriptions over entries.
     pub(crate) const SWEPT_SUBSCRIPTIONS: u32 = covey_core::shard::SWEPT_SUBSCRIPTIONS;
+    /// Shards bound the patterns of filters, the members of shares, and the notes about retained messages.
+    pub(crate) const BOUNDED_FILTERS: u32 = covey_core::shard::BOUNDED_FILTERS;
+    /// The retained group bounds the removal of expired messages by the bytes of their topics.
+    pub(crate) const BOUNDED_EXPIRY: u32 = 7;
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {

@@ -250,8 +250,8 @@ impl RetainedMessages {
     /// Encodes an entry with the present group time and the limit of this node.
     fn entry(&self, writes: Vec<Write>) -> bytes::Bytes {
         let (time, limit) = (self.replica.time(), Some(self.replica.limit));
-
-        Entry { time, limit, recovered: false, bounds_expiry: false, writes }.encode()
+        let bounds_expiry = self.format_level.is_at_least(FormatLevel::BOUNDED_EXPIRY);
+        Entry { time, limit, recovered: false, bounds_expiry, writes }.encode()
     }
 
     /// Proposes a batch until it has an outcome or its epoch is over.

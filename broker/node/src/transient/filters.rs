@@ -7,7 +7,7 @@ use covey_codec::QoS;
 use covey_contract::proto::Frame;
 use covey_core::capacity::Shrink as _;
 use covey_core::subscriptions::{Match, Options, QosCounts, matching, route_bytes, subscription_bytes};
-use covey_core::topic::{Filter, Name, Tree};
+use covey_core::topic::{Filter, Name, PATTERN_LEVELS, Tree};
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -49,6 +49,8 @@ struct State {
     bytes: u64,
     /// True from a refusal until a quarter of the limit is free again.
     is_refusal_logged: bool,
+    /// The same for the limit of patterns.
+    is_pattern_refusal_logged: bool,
     /// Streams that receive the changes; closed ones are removed at the next change.
     followers: Vec<Follower>,
 }
@@ -65,17 +67,9 @@ impl Filters {
     }
 
     /// Returns whether one more subscription fits. Its filter is assumed to be new.
-    pub(crate) fn has_room_for(&self, filter: &str) -> bool {
-        let (mut state, limit) = (self.state.lock(), self.limit);
-        let has_room = state.bytes + subscription_bytes(filter) + route_bytes(filter) <= limit;
-        state.is_refusal_logged &= state.bytes > limit / 4 * 3;
-        if !has_room && !std::mem::replace(&mut state.is_refusal_logged, true) {
-            warn!(
-                limit,
-                "the subscriptions of transient sessions are at their limit, and new ones get 0x97; raise the memory limit"
-            );
-        }
-        has_room
+    pub(crate) fn has_room_for(&self, filter: &Filter) -> bool {
+        let mut state = self.state.lock();
+        state.has_memory_for(filter.as_str(), self.limit) && state.has_room_for_pattern(filter)
     }
 
     /// Starts an epoch of this node: subscriptions, changes and followers of the former one are dropped.
@@ -128,6 +122,34 @@ impl Filters {
 }
 
 impl State {
+    /// Returns whether a subscription and its filter fit into `limit` bytes, and logs the first refusal.
+    fn has_memory_for(&mut self, filter: &str, limit: u64) -> bool {
+        let has_room = self.bytes + subscription_bytes(filter) + route_bytes(filter) <= limit;
+        self.is_refusal_logged &= self.bytes > limit / 4 * 3;
+        if !has_room && !std::mem::replace(&mut self.is_refusal_logged, true) {
+            warn!(
+                limit,
+                "the subscriptions of transient sessions are at their limit, and new ones get 0x97; raise the memory limit"
+            );
+        }
+        has_room
+    }
+
+    /// Returns whether the pattern of a filter fits, and logs the first refusal.
+    fn has_room_for_pattern(&mut self, filter: &Filter) -> bool {
+        let patterns = self.tree.patterns();
+        let has_room = patterns.has_room_for(filter);
+        self.is_pattern_refusal_logged &= patterns.levels() > PATTERN_LEVELS / 4 * 3;
+        if !has_room && !std::mem::replace(&mut self.is_pattern_refusal_logged, true) {
+            warn!(
+                limit = PATTERN_LEVELS,
+                "the patterns of the deep filters of transient sessions are at their limit, and new ones get 0x97; find \
+                 the clients that subscribe with + to more than ten levels"
+            );
+        }
+        has_room
+    }
+
     /// Updates the counts and, if the highest QoS of the filter changed, tells the followers.
     fn recount(&mut self, filter: Box<str>, minus: Option<QoS>, plus: Option<QoS>) {
         let counts = self.counts.entry(filter.clone()).or_default();

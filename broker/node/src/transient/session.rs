@@ -157,7 +157,8 @@ impl TransientSession {
         options: Options,
         limit: usize,
     ) -> Option<Granted> {
-        if !self.subscriptions.contains_key(text) && (self.subscriptions.len() >= limit || !filters.has_room_for(text))
+        if !self.subscriptions.contains_key(text)
+            && (self.subscriptions.len() >= limit || !filters.has_room_for(filter))
         {
             return None;
         }

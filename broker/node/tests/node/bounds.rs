@@ -228,6 +228,26 @@ async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_
     }
 }
 
+/// Without the limit, one client could make each match of a topic take hundreds of milliseconds.
+#[tokio::test(flavor = "multi_thread")]
+async fn deep_filters_with_new_patterns_are_refused_at_their_limit_and_ordinary_ones_are_not() {
+    let mut cluster = TestCluster::configured(1, |config| config.cluster.shards = 1).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+    let deep = |bits: u16| {
+        filter(&(0..16).map(|level| if bits >> level & 1 == 0 { "a" } else { "+" }).collect::<Vec<_>>().join("/"))
+    };
+    for (client, expiry) in [("transient", 0), ("durable", 600)] {
+        let session = cluster.connect(0, client, expiry).await;
+        let codes = session.session.subscribe((1..=600).map(deep).collect()).await;
+        assert_eq!(codes.iter().position(|code| *code == ReasonCode::QuotaExceeded), Some(512), "{client}");
+        assert_eq!(session.session.subscribe(vec![filter("a/+/b/#")]).await, [ReasonCode::GrantedQos1], "{client}");
+        session.session.unsubscribe(vec![deep(1).filter]).await;
+        assert_eq!(session.session.subscribe(vec![deep(600)]).await, [ReasonCode::GrantedQos1], "{client}");
+    }
+}
+
 /// Returns a node whose connections have a budget of 128 KiB.
 async fn small_node() -> TestCluster {
     let mut cluster = TestCluster::configured(1, |config| config.mqtt.max_buffered_bytes = 128 << 10).await;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::rows::Rows;
+use crate::topic::any::wildcards;
 
 const ROOMY: Limits = Limits { messages: 100_000, bytes: 1 << 30, subscriptions: 10_000 };
 
@@ -319,7 +320,65 @@ fn subscriptions_that_await_retained_messages_are_no_work_while_their_session_is
     shard.subscribe("c", owner, "#", QoS::AtLeastOnce);
     let publication = Publication { retained_index: Some(1), ..publication("0", String::new()) };
     let retained = Operation::Enqueue(Enqueue { sender: sender(9, 1), publication });
-    assert_eq!(shard.state.work(&retained), 1 + 2 + 5001, "two filters match, and the session counts once");
+    let filter_bytes = shard.state.session_of("c").unwrap().1.filter_bytes;
+    let expected = 1 + 2 + 5001 + filter_bytes / 128;
+    assert_eq!(shard.state.work(&retained), expected, "two filters match, and the session counts once");
     shard.apply(Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: true }));
     assert_eq!(shard.state.work(&retained), 1 + 2);
+}
+
+/// Subscribes to 600 filters of different patterns. Returns the shard, the owner epoch, and how many were granted.
+fn with_many_patterns(level: u32) -> (Shard, OwnerEpoch, usize) {
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level });
+    let owner = shard.claim_roomy(1);
+    let granted =
+        (1..=600).filter(|bits| !is_refused(&shard.subscribe("c", owner, &wildcards(*bits), QoS::AtLeastOnce)));
+    let granted = granted.count();
+    (shard, owner, granted)
+}
+
+fn is_refused(outcome: &Outcome) -> bool {
+    *outcome == Outcome::Subscribed(vec![Subscribed::LimitReached])
+}
+
+#[test]
+fn new_patterns_are_refused_at_their_limit_also_for_shares_and_after_a_restart() {
+    assert_eq!(with_many_patterns(BOUNDED_FILTERS - 1).2, 600, "an earlier version may apply the entries");
+    let (mut shard, owner, granted) = with_many_patterns(BOUNDED_FILTERS);
+    assert_eq!(granted, 512);
+    shard.state = ShardState::restore(shard.rows.clone()).unwrap();
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let join = |bits| {
+        let share = format!("$share/g/{}", wildcards(bits)).into();
+        Operation::Join(Join { share, client: "c".into(), owner, bound_to: None, options, limits: LIMITS })
+    };
+    assert!(is_refused(&shard.apply(join(600))) && !is_refused(&shard.apply(join(1))));
+    shard.apply(Operation::Unsubscribe { client: "c".into(), owner, filters: vec![wildcards(2).into()] });
+    assert!(!is_refused(&shard.apply(join(600))));
+}
+
+#[test]
+fn a_match_that_finds_nothing_after_many_steps_is_work() {
+    let (shard, ..) = with_many_patterns(BOUNDED_FILTERS);
+    let work = shard.state.work(&Operation::Enqueue(message(1, &(wildcards(0) + "/more"))));
+    assert!((256..=1024).contains(&work), "{work}");
+}
+
+#[test]
+fn the_work_of_an_operation_grows_with_the_bytes_of_its_filters() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim_roomy(1);
+    let filters: Vec<Box<str>> = (0..15).map(|number| format!("{number}{}", "/a".repeat(32_000)).into()).collect();
+    for filter in filters.iter().map(AsRef::as_ref).chain(["short"]) {
+        shard.subscribe("c", owner, filter, QoS::AtLeastOnce);
+    }
+    let publication = Publication { retained_index: Some(1), ..publication("short", String::new()) };
+    for operation in [
+        Operation::Enqueue(Enqueue { sender: sender(9, 1), publication }),
+        Operation::Unsubscribe { client: "c".into(), owner, filters },
+        Operation::Expire { client: "c".into(), owner },
+    ] {
+        assert!(shard.state.work(&operation) > ENTRY_WORK, "it must have an entry of its own");
+    }
 }

@@ -117,3 +117,71 @@ fn a_body_stays_until_the_last_of_its_offline_sessions_has_acknowledged_it() {
         assert_eq!((shard.bodies(), shard.state.index_bytes()), (0, 0), "{clients:?}");
     }
 }
+
+/// Returns a shard of this format level whose subscriptions may take 1 MiB.
+fn with_limit(level: u32) -> Shard {
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level });
+    shard.apply(Operation::LimitSubscriptions { bytes: 1 << 20 });
+    shard
+}
+
+/// Returns a retained message whose topic has this many bytes below `t/`.
+fn retained(index: u64, bytes: usize) -> Publication {
+    let topic = format!("t/{index:03}{}", "x".repeat(bytes));
+    Publication { retained_index: Some(index), ..publication(&topic, String::new()) }
+}
+
+/// Gives 20 sessions a position, and then five live copies. Returns the bytes of the rows of their subscriptions.
+fn note_long_topics(shard: &mut Shard) -> usize {
+    for client in (0..20).map(|number| number.to_string()) {
+        let owner = shard.claim(&client, 60, 1 + shard.state.sessions().count() as u64).owner;
+        shard.subscribe(&client, owner, "t/#", QoS::AtLeastOnce);
+        let (client, filter, messages) = (client.into(), "t/#".into(), vec![retained(1, 60_000)]);
+        shard.apply(Operation::DeliverRetained { client, owner, filter, messages, last: false });
+    }
+    for number in 1..=5 {
+        shard.apply(Operation::Enqueue(Enqueue { sender: sender(9, number), publication: retained(number, 60_000) }));
+    }
+    shard.rows.iter().filter(|(key, _)| key.starts_with(b"u")).map(|(_, row)| row.len()).sum()
+}
+
+#[test]
+fn the_notes_about_retained_messages_are_bounded_for_the_whole_shard() {
+    assert!(note_long_topics(&mut with_limit(BOUNDED_FILTERS - 1)) > 20 * 6 * 60_000, "as earlier versions do");
+    let mut shard = with_limit(BOUNDED_FILTERS);
+    assert!((200_000..=256 << 10).contains(&note_long_topics(&mut shard)));
+    shard.state = ShardState::restore(shard.rows.clone()).unwrap();
+    assert!(shard.state.note_bytes > 200_000);
+    shard.apply(Operation::LimitSubscriptions { bytes: 0 });
+    shard.apply(Operation::Enqueue(Enqueue { sender: sender(9, 6), publication: retained(6, 100) }));
+    assert_eq!(shard.state.session_of("19").unwrap().1.live_copies(), 1, "each session has room for some notes");
+    for (number, client) in (0..20).map(|number| (number, Box::<str>::from(number.to_string()))) {
+        let owner = shard.state.session_of(&client).unwrap().1.profile.owner;
+        shard.apply(match number % 3 {
+            0 => Operation::End(End { client, owner, expiry: Some(0), drop_will: true }),
+            1 => Operation::Unsubscribe { client, owner, filters: vec!["t/#".into()] },
+            _ => Operation::DeliverRetained { client, owner, filter: "t/#".into(), messages: vec![], last: true },
+        });
+    }
+    assert_eq!(shard.state.note_bytes, 0);
+}
+
+#[test]
+fn the_members_of_a_share_count_as_subscriptions() {
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let (client, owner) = (|number: u32| Box::<str>::from(format!("{number:0896}")), OwnerEpoch::FIRST);
+    let joins = |shard: &mut Shard, number| {
+        let join =
+            Join { share: "$share/g/a".into(), client: client(number), owner, bound_to: None, options, limits: LIMITS };
+        shard.apply(Operation::Join(join)) != Outcome::Subscribed(vec![Subscribed::LimitReached])
+    };
+    let fill = |shard: &mut Shard| (0..2000).filter(|number| joins(shard, *number)).count();
+    assert_eq!(fill(&mut with_limit(BOUNDED_FILTERS - 1)), 2000, "as earlier versions do");
+    let mut shard = with_limit(BOUNDED_FILTERS);
+    assert_eq!(fill(&mut shard), 1023, "each is charged 1 KiB, and so is the share");
+    shard.state = ShardState::restore(shard.rows.clone()).unwrap();
+    assert!(joins(&mut shard, 0) && !joins(&mut shard, 2000), "a member may join again");
+    shard.apply(Operation::Leave { share: "$share/g/a".into(), client: client(0), owner });
+    assert!(joins(&mut shard, 2000));
+}

@@ -336,7 +336,7 @@ fn any_claim(client: &'static str) -> impl Strategy<Value = Operation> {
 /// Any operation that sets a level or a limit.
 fn any_rule() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        2 => (ORDERED_CLAIMS..=SWEPT_SUBSCRIPTIONS).prop_map(|level| Operation::Upgrade { level }),
+        2 => (ORDERED_CLAIMS..=BOUNDED_FILTERS).prop_map(|level| Operation::Upgrade { level }),
         1 => (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
         1 => (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
         1 => (0_u64..400).prop_map(|backlogs| Operation::LimitQueues(QueueLimits { backlogs, all: backlogs + 200 })),
@@ -413,7 +413,8 @@ fn view(state: &ShardState) -> String {
     let shares: Vec<_> = state.shares().collect();
     let routes: Vec<_> = state.routes().collect();
     let wills: Vec<_> = state.wills().collect();
-    let bytes = (state.subscription_bytes(), state.index_bytes(), state.will_bytes(), state.queue_limits());
+    let bytes =
+        (state.subscription_bytes(), state.index_bytes(), state.will_bytes(), state.queue_limits(), state.note_bytes);
     format!("{} {sessions:?} {shares:?} {routes:?} {wills:?} {bytes:?}", state.time())
 }
 

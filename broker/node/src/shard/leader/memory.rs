@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use covey_core::shard::{Operation, QueueLimits, ShardState, Will};
+use covey_core::topic::PATTERN_LEVELS;
 use covey_types::{GroupId, ShardId};
 use tracing::warn;
 
@@ -111,6 +112,8 @@ pub(super) struct Limits {
     has_warned_of_subscriptions: bool,
     /// The same for queues.
     has_warned_of_queues: bool,
+    /// The same for the patterns of filters.
+    has_warned_of_patterns: bool,
 }
 
 impl Limits {
@@ -122,6 +125,7 @@ impl Limits {
             wills: WillBytes::of(state),
             has_warned_of_subscriptions: false,
             has_warned_of_queues: false,
+            has_warned_of_patterns: false,
         }
     }
 }
@@ -201,7 +205,7 @@ impl Leader {
         }
     }
 
-    /// Reads the bytes of the wills anew, and logs when subscriptions or queues come near their limit.
+    /// Reads the bytes of the wills anew, and logs when subscriptions, their patterns or queues come near their limit.
     pub(super) fn watch_memory(&self, term: &mut Term, state: &ShardState) {
         term.limits.wills = WillBytes::of(state);
         let (shard, bytes, limit) = (self.shard.get(), state.subscription_bytes(), self.memory.subscription_limit());
@@ -211,6 +215,16 @@ impl Leader {
                 bytes,
                 limit,
                 "the subscriptions of the shard are near their limit, above which new ones get 0x97; raise the memory limit"
+            );
+        }
+        let (levels, limit) = (state.pattern_levels() as u64, PATTERN_LEVELS as u64);
+        if has_come_near(levels, limit, &mut term.limits.has_warned_of_patterns) {
+            warn!(
+                shard,
+                levels,
+                limit,
+                "the patterns of the shard's deep filters are near their limit, above which new ones get 0x97; find the \
+                 clients that subscribe with + to more than ten levels"
             );
         }
         let MemoryUse { used: bytes, limit } = self.memory.queue_use(&term.limits.held);
