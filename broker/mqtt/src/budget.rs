@@ -22,6 +22,9 @@ const MAX_QOS0_BYTES: usize = 1 << 20;
 /// Bytes of a message that the node is charged for each receiver. It is charged for the rest once.
 const UNSHARED_BYTES: usize = 1 << 10;
 
+/// Bytes of [`Records`] that are not charged. Those of ordinary clients are smaller.
+const FREE_RECORD_BYTES: usize = 4 << 10;
+
 /// A number of bytes with a limit; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Counter>);
@@ -154,6 +157,36 @@ pub struct Room {
     is_qos0: bool,
 }
 
+/// What the broker keeps about a connection besides messages, such as its topic aliases. It counts in the node's budget and in the
+/// [`Backlog`], so a client with large records is closed like a slow one when the budget is exceeded.
+#[derive(Debug)]
+pub struct Records {
+    backlog: Backlog,
+    /// Bytes that are charged.
+    bytes: usize,
+}
+
+impl Records {
+    /// Sets the bytes of memory that the records take.
+    pub fn set(&mut self, bytes: usize) {
+        let (waiting, bytes) = (&self.backlog.0, bytes.saturating_sub(FREE_RECORD_BYTES));
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes > before {
+            waiting.node.add(bytes - before);
+            waiting.bytes.fetch_add(bytes - before, Relaxed);
+        } else if bytes < before {
+            waiting.node.release(before - bytes);
+            waiting.bytes.fetch_sub(before - bytes, Relaxed);
+        }
+    }
+}
+
+impl Drop for Records {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 impl Backlog {
     /// Returns the empty backlog of a connection on a node with this budget.
     pub fn new(node: Budget) -> Self {
@@ -165,7 +198,12 @@ impl Backlog {
         &self.0.node
     }
 
-    /// Returns the bytes of the waiting messages.
+    /// Returns empty records of the connection.
+    pub fn records(&self) -> Records {
+        Records { backlog: self.clone(), bytes: 0 }
+    }
+
+    /// Returns the bytes of the waiting messages, and those that its records are charged.
     pub fn bytes(&self) -> usize {
         self.0.bytes.load(Relaxed)
     }

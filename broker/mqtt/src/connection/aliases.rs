@@ -13,6 +13,8 @@ use super::close::{Closed, Ending};
 pub(super) struct Aliases {
     /// Topic name of alias `i + 1` at index `i`; `None` if the alias is not set. At most `maximum` entries.
     topics: Vec<Option<MqttStr>>,
+    /// Bytes of the topic names.
+    bytes: usize,
     /// Topic Alias Maximum of CONNACK.
     maximum: u16,
 }
@@ -20,7 +22,12 @@ pub(super) struct Aliases {
 impl Aliases {
     /// Creates an empty mapping for aliases from 1 to `maximum`.
     pub(super) fn new(maximum: u16) -> Self {
-        Self { topics: Vec::new(), maximum }
+        Self { topics: Vec::new(), bytes: 0, maximum }
+    }
+
+    /// Returns the bytes of memory that the aliases take.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes + size_of_val(self.topics.as_slice())
     }
 
     /// Returns the bytes of the topic that a packet leaves out because it has an alias for it.
@@ -53,7 +60,8 @@ impl Aliases {
             self.topics.resize(index + 1, None);
         }
         if let Some(slot) = self.topics.get_mut(index) {
-            *slot = Some(topic.detached());
+            self.bytes += topic.len();
+            self.bytes -= slot.replace(topic.detached()).map_or(0, |former| former.len());
         }
         Ok(topic)
     }

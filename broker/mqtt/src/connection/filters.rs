@@ -10,6 +10,8 @@ const BYTES_MAX: usize = 1 << 20;
 /// Shared subscriptions of a connection. Each has a message or more on its way to the client, so they are fewer than the
 /// others.
 const SHARED_MAX: usize = 64;
+/// Bytes of memory that a filter takes here besides its text.
+const FILTER_BYTES: usize = 96;
 
 /// Filters with the QoS that was requested on this connection; QoS 0 for filters of a resumed session.
 #[derive(Debug, Default)]
@@ -19,9 +21,26 @@ pub(super) struct Filters {
     shared: usize,
     /// Bytes of the filters.
     bytes: usize,
+    /// Sum of [`memory`] of the filters that the session has refused, with repetitions and with those that were removed since.
+    refused: usize,
+}
+
+/// Returns the bytes of memory that a recorded filter takes.
+pub(super) fn memory(filter: &MqttStr) -> usize {
+    FILTER_BYTES + filter.len()
 }
 
 impl Filters {
+    /// Notes that the session has refused filters with this [`memory`]. They stay recorded, and no limit of subscriptions counts them.
+    pub(super) fn note_refused(&mut self, bytes: usize) {
+        self.refused = self.refused.saturating_add(bytes);
+    }
+
+    /// Returns an upper bound of the memory that refused filters take, in bytes.
+    pub(super) fn refused_bytes(&self) -> usize {
+        self.refused.min(self.bytes + FILTER_BYTES * self.requested.len())
+    }
+
     /// Returns whether the filter is known, or may be added to at most `count` filters.
     pub(super) fn has_room_for(&self, filter: &MqttStr, count: usize) -> bool {
         let fits = self.requested.len() < count

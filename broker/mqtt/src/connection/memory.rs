@@ -1,7 +1,7 @@
 //! A connection charges its buffers to the node's budget, and pauses or ends when the budget is exceeded.
 //!
 //! A connection is *behind* while more than [`ALLOWANCE`] waits for its client: messages that the client has not read or has no
-//! room for, or a packet that it has not finished. Publishes that wait for the cluster only pause it, since they are not the
+//! room for, or a packet that it has not finished. Large [`Records`] count in the same way. Publishes that wait for the cluster only pause it, since they are not the
 //! client's fault, and neither are messages that wait for acknowledgements which the node does not read.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::close::Ending;
 use super::guard::Guard;
 use super::open::Connection;
-use crate::budget::{ALLOWANCE, Backlog, Charge};
+use crate::budget::{ALLOWANCE, Backlog, Charge, Records};
 use crate::session::{Close, Sessions};
 
 /// Interval at which a connection that is paused or may be behind looks at the budget. Nothing wakes it when that changes.
@@ -28,6 +28,8 @@ pub(super) struct Memory {
     backlog: Backlog,
     /// For its buffers and its unanswered packets.
     charge: Charge,
+    /// For its topic aliases and its refused filters.
+    records: Records,
     /// Time of the next look; `None` if there is no reason for one.
     next_look: Option<Instant>,
     /// Looks since the connection has been behind and the budget exceeded, both without a break.
@@ -38,7 +40,8 @@ pub(super) struct Memory {
 
 impl Memory {
     pub(super) fn new(backlog: Backlog) -> Self {
-        Self { charge: backlog.node().charge(0), backlog, next_look: None, looks_behind: 0, looks_without_room: 0 }
+        let (charge, records) = (backlog.node().charge(0), backlog.records());
+        Self { charge, records, backlog, next_look: None, looks_behind: 0, looks_without_room: 0 }
     }
 
     pub(super) fn next_look(&self) -> Option<Instant> {
@@ -58,6 +61,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// # Errors
     /// Ends a connection that is behind while the budget is exhausted.
     pub(super) fn charge_memory(&mut self) -> Result<(), Ending> {
+        self.memory.records.set(self.aliases.bytes() + self.filters.refused_bytes());
         let is_behind = self.is_behind();
         let node = self.memory.backlog.node();
         if self.input.needs_room() && !node.is_exceeded() {

@@ -45,6 +45,8 @@ const EVENTS_PER_TURN: usize = 64;
 /// Most packets that are handled in one turn. One read can bring thousands, which would delay all other tasks of the
 /// thread.
 const PACKETS_PER_TURN: usize = 64;
+/// Time after which a turn handles no further packet. A packet of a few bytes can match thousands of filters.
+const TURN: Duration = Duration::from_millis(1);
 /// Unanswered requests other than publishes above which a client is not read.
 const HELD_REQUESTS_MAX: usize = 256;
 /// Duration of the timer while there is no deadline.
@@ -387,6 +389,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     fn handle_packets(&mut self, completed: &mut Vec<PacketId>) -> Result<bool, Ending> {
+        let began = Instant::now();
         for _ in 0..PACKETS_PER_TURN {
             if !self.is_readable() {
                 break;
@@ -400,6 +403,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 pace.count(&packet, size);
             }
             self.on_packet(packet, size, completed)?;
+            if began.elapsed() >= TURN {
+                break;
+            }
         }
         Ok(true)
     }

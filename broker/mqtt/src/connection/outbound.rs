@@ -64,7 +64,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 };
                 return self.push_explained(packet, Some(denied));
             }
-            Reply::SubAck(packet_id, reasons, denied) => {
+            Reply::SubAck { packet_id, reasons, denied, refused_bytes } => {
+                self.filters.note_refused(refused_bytes);
                 self.packet_ids.free(packet_id);
                 let packet = |properties| Packet::SubAck(SubAck { packet_id, properties, reasons: reasons.clone() });
                 return self.push_explained(packet, denied);

@@ -22,8 +22,14 @@ pub(super) enum Reply {
     PubRec(PacketId, ReasonCode),
     PubRel(PacketId, ReasonCode),
     PubComp(PacketId, ReasonCode),
-    /// With the reason of the first filter that the rules deny.
-    SubAck(PacketId, Vec<ReasonCode>, Option<Denied>),
+    SubAck {
+        packet_id: PacketId,
+        reasons: Vec<ReasonCode>,
+        /// Reason of the first filter that the rules deny.
+        denied: Option<Denied>,
+        /// Bytes of memory of the filters that the session has refused.
+        refused_bytes: usize,
+    },
     /// PUBACK or PUBREC for a PUBLISH that the rules deny.
     Denied(PacketId, QoS, Denied),
     UnsubAck(PacketId, Vec<ReasonCode>),

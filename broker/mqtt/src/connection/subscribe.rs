@@ -7,13 +7,14 @@ use covey_contract::access::OnDenial;
 use futures::FutureExt;
 
 use super::close::{Closed, Ending};
+use super::filters;
 use super::guard::{Denied, Guard, Principal};
 use super::open::Connection;
 use super::replies::{Order, Reply};
 use crate::session::{Session, Sessions, Subscription};
 
 /// Filters that one packet may always name; more if a session may have more. The limit of a session does not bound a packet,
-/// which may repeat one filter until it no longer fits into a log entry.
+/// which may repeat one filter until it no longer fits into a log entry. Denied filters count too, since each is checked against the rules.
 const FILTERS_PER_PACKET: usize = 10_000;
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
@@ -25,7 +26,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let (mut refused, mut why) = (Vec::with_capacity(subscribe.subscriptions.len()), None);
         let mut admitted = Vec::with_capacity(subscribe.subscriptions.len());
         for wanted in &subscribe.subscriptions {
-            let refusal = if admitted.len() < self.max_filters_per_packet() {
+            let refusal = if refused.len() < self.max_filters_per_packet() {
                 self.refuse_subscription(wanted, &mut why)?
             } else {
                 Some(ReasonCode::QuotaExceeded)
@@ -36,12 +37,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
         }
         if admitted.is_empty() {
-            let answers = merge(refused, Vec::new());
-            self.replies.push(Order::Subscription, size, std::future::ready(Reply::SubAck(packet_id, answers, why)));
+            let reply = Reply::SubAck { packet_id, reasons: merge(refused, Vec::new()), denied: why, refused_bytes: 0 };
+            self.replies.push(Order::Subscription, size, std::future::ready(reply));
             return Ok(());
         }
-        let done = self.session.subscribe(admitted);
-        let reply = done.map(move |granted| Reply::SubAck(packet_id, merge(refused, granted), why));
+        let sizes: Vec<usize> = admitted.iter().map(|admitted| filters::memory(&admitted.filter)).collect();
+        let reply = self.session.subscribe(admitted).map(move |granted| {
+            let refused_bytes =
+                sizes.iter().zip(&granted).filter(|(_, code)| code.is_error()).map(|(size, _)| size).sum();
+            Reply::SubAck { packet_id, reasons: merge(refused, granted), denied: why, refused_bytes }
+        });
         self.replies.push(Order::Subscription, size, reply);
         Ok(())
     }

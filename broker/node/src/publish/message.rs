@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use covey_codec::packet::{Publish, PublishProperties};
 use covey_codec::{Decoder, MqttStr, Packet, ProtocolVersion, QoS};
 use covey_core::shard::Publication;
-use covey_mqtt::budget::Budget;
+use covey_mqtt::budget::{ALLOWANCE, Budget};
 use covey_mqtt::session::Message;
 
 /// Largest stored message in bytes, larger than any `maxPacketSize`.
@@ -52,6 +52,16 @@ pub(crate) fn decode(body: &Bytes, qos: QoS, retain: bool, expiry: Option<u32>) 
     let Publish { topic, payload, mut properties, .. } = decode_publish(body)?;
     properties.message_expiry_interval = expiry;
     Some(Message { topic, payload, qos, retain, properties })
+}
+
+/// Gives a small message bytes of its own. Its fields are parts of the buffer from which it was read, and would keep all of that.
+pub(crate) fn detach(message: &mut Message) {
+    let expiry = message.properties.message_expiry_interval;
+    if size(message) < ALLOWANCE
+        && let Some(copy) = decode(&encode(message), message.qos, message.retain, expiry)
+    {
+        *message = copy;
+    }
 }
 
 fn decode_publish(body: &[u8]) -> Option<Publish> {

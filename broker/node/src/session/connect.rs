@@ -155,10 +155,11 @@ impl NodeSessions {
     ) -> Connected<NodeSession> {
         let context = &self.0;
         let (events, receiver) = mpsc::channel(EVENT_CAPACITY);
+        let backlog = Backlog::new(context.budget.clone());
         let state = if claimed.durable {
             SessionState::Durable(Inflight::default())
         } else {
-            SessionState::Transient(TransientSession::new(connection, request.receive_maximum))
+            SessionState::Transient(TransientSession::new(connection, request.receive_maximum, backlog.records()))
         };
         let client: Box<str> = request.client_id.as_str().into();
         let local = Arc::new(LocalSession {
@@ -169,10 +170,15 @@ impl NodeSessions {
             connection,
             has_will: request.will.is_some(),
             events: Mutex::new(Some(events)),
-            backlog: Backlog::new(context.budget.clone()),
             state: Mutex::new(state),
             taken: Notify::new(),
-            shares: Mutex::new(Shares::new(request.receive_maximum, &claimed.filters, claimed.owner)),
+            shares: Mutex::new(Shares::new(
+                request.receive_maximum,
+                &claimed.filters,
+                claimed.owner,
+                backlog.records(),
+            )),
+            backlog,
         });
         context.registry.insert(local.clone());
         if !context.lease.is_valid(epoch) && context.lease.epoch() != Some(epoch) {

@@ -120,6 +120,7 @@ impl PublishQueue {
     /// # Errors
     /// Returns [`Overfull`] if a QoS 0 message does not fit.
     pub(super) fn push(&mut self, mut publish: QueuedPublish, node: &Budget) -> Result<Option<DropGuard>, Overfull> {
+        message::detach(&mut publish.message);
         let bytes = qos_0_bytes(&publish.message);
         if publish.message.qos == QoS::AtMostOnce {
             let most = if node.is_exceeded() { ALLOWANCE } else { MAX_QOS_0_BYTES };
@@ -196,9 +197,34 @@ fn qos_0_bytes(message: &Message) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use covey_codec::MqttStr;
     use covey_codec::packet::PublishProperties;
 
     use super::*;
+
+    #[test]
+    fn a_small_publish_does_not_keep_the_buffer_from_which_it_was_read() {
+        let (mut queue, buffer) = (PublishQueue::default(), Bytes::from(vec![b'a'; 16 << 10]));
+        let text = MqttStr::from_utf8(buffer.slice(..9)).unwrap();
+        let properties = PublishProperties {
+            message_expiry_interval: Some(7),
+            user_properties: vec![(text.clone(), text.clone())],
+            ..PublishProperties::default()
+        };
+        let message =
+            Message { topic: text, payload: buffer.slice(..5), qos: QoS::ExactlyOnce, retain: true, properties };
+        let publish = QueuedPublish {
+            message: message.clone(),
+            reservation: None,
+            routed: oneshot::channel().0,
+            subscribed: None,
+        };
+        queue.push(publish, &Budget::new(0)).unwrap();
+        let queued = queue.pop().unwrap().message;
+        assert_eq!(queued, message);
+        drop(message);
+        assert!(buffer.is_unique());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn all_publishes_together_wait_five_seconds_for_a_subscribe_without_an_answer() {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_codec::topic::is_shared;
 use covey_codec::{PacketId, ReasonCode};
 use covey_core::shard::{Join, Operation, ShareId};
+use covey_mqtt::budget::Records;
 use covey_mqtt::session::{Event, Subscription};
 use covey_types::{InboxSeq, OwnerEpoch};
 use futures::future::join_all;
@@ -26,6 +27,8 @@ const SHARE_WINDOW: u16 = 32;
 const CONNECTION_WINDOW: u16 = 64;
 /// Unacknowledged messages above which a client is closed: it leaves shares and joins them again, and acknowledges nothing.
 const MAX_UNACKNOWLEDGED: usize = 256;
+/// Copies of the text of a share that a node has for each member: here, in the connection, and in the client of its shard.
+const TEXT_COPIES: usize = 3;
 /// Lowest packet id of a message of a share.
 const FIRST_PACKET: u16 = 49_152;
 /// Number of their packet ids.
@@ -47,6 +50,10 @@ pub(super) struct Shares {
     next: u64,
     /// Set at the end of the connection. A request may still join or leave a share, but no messages are taken.
     is_closed: bool,
+    /// Bytes of the copies of texts, for joined shares and for unacknowledged messages. A text can have 65,535 bytes.
+    text_bytes: usize,
+    /// Counts them.
+    records: Records,
 }
 
 /// Where a message of a share comes from.
@@ -62,11 +69,34 @@ pub(super) struct SharedMessage {
 
 impl Shares {
     /// Returns the shares of a session with these subscriptions, for a client with this Receive Maximum.
-    pub(super) fn new(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch) -> Self {
-        let joined = filters.iter().filter(|filter| is_shared(filter)).cloned().collect();
+    pub(super) fn new(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch, records: Records) -> Self {
         // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
         let next = owner.get().wrapping_mul(PACKET_STEP);
-        Self { receive_maximum, joined, unacknowledged: BTreeMap::new(), next, is_closed: false }
+        let (joined, unacknowledged) = Default::default();
+        let mut shares =
+            Self { receive_maximum, joined, unacknowledged, next, is_closed: false, text_bytes: 0, records };
+        filters.iter().filter(|filter| is_shared(filter)).for_each(|share| shares.join(share));
+        shares
+    }
+
+    fn join(&mut self, share: &str) {
+        if self.joined.insert(share.into()) {
+            self.set_text_bytes(self.text_bytes + TEXT_COPIES * share.len());
+        }
+    }
+
+    /// Returns whether the share was joined.
+    fn leave(&mut self, share: &str) -> bool {
+        let was_joined = self.joined.remove(share);
+        if was_joined {
+            self.set_text_bytes(self.text_bytes - TEXT_COPIES * share.len());
+        }
+        was_joined
+    }
+
+    fn set_text_bytes(&mut self, bytes: usize) {
+        self.text_bytes = bytes;
+        self.records.set(bytes);
     }
 
     /// Returns whether the connection has ended.
@@ -97,6 +127,7 @@ impl Shares {
             };
             let (share, number) = (messages.share.clone(), messages.number);
             self.unacknowledged.insert(packet, SharedMessage { share, number, sequence: item.sequence });
+            self.set_text_bytes(self.text_bytes + messages.share.len());
             events.push(event);
         }
         Ok((events, unreadable))
@@ -115,7 +146,9 @@ impl Shares {
 
     /// Ends a delivery and returns its message; `None` for an unknown packet id.
     pub(super) fn acknowledge(&mut self, packet: PacketId) -> Option<SharedMessage> {
-        self.unacknowledged.remove(&packet)
+        let message = self.unacknowledged.remove(&packet)?;
+        self.set_text_bytes(self.text_bytes - message.share.len());
+        Some(message)
     }
 }
 
@@ -172,7 +205,7 @@ impl NodeSession {
         let local = &self.local;
         let share: Box<str> = wanted.filter.as_str().into();
         // Noted first: a connection that ends meanwhile leaves the share after it has joined it.
-        local.shares.lock().joined.insert(share.clone());
+        local.shares.lock().join(&share);
         let join = Join {
             share: share.clone(),
             client: local.client.clone(),
@@ -184,7 +217,7 @@ impl NodeSession {
         let joined = self.context.shard_client_of(&share).call(Operation::Join(join)).await;
         let code = granted(joined, 1).await.first().copied().unwrap_or(ReasonCode::UnspecifiedError);
         if code == ReasonCode::QuotaExceeded {
-            local.shares.lock().joined.remove(&share);
+            local.shares.lock().leave(&share);
         }
         code
     }
@@ -193,7 +226,7 @@ impl NodeSession {
     pub(super) async fn leave_shares(&self, filters: &[Box<str>]) -> Vec<bool> {
         let local = &self.local;
         let leaves = filters.iter().map(|filter| async move {
-            if !local.shares.lock().joined.remove(filter) {
+            if !local.shares.lock().leave(filter) {
                 return false;
             }
             let shard = self.context.shard_client_of(filter);
@@ -215,8 +248,14 @@ impl NodeSession {
 
 #[cfg(test)]
 mod tests {
+    use covey_mqtt::budget::{Backlog, Budget};
+
     use super::super::inflight::tests::item;
     use super::*;
+
+    fn new_shares(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch) -> Shares {
+        Shares::new(receive_maximum, filters, owner, Backlog::new(Budget::new(0)).records())
+    }
 
     fn messages(count: u64) -> SharedDelivery {
         let items = (0..count).map(item).collect();
@@ -231,8 +270,8 @@ mod tests {
 
     #[test]
     fn packet_ids_lie_above_those_of_the_session_and_differ_from_the_former_connection() {
-        let mut former = Shares::new(10, &[], OwnerEpoch::new(u64::MAX));
-        let mut next = Shares::new(10, &[], OwnerEpoch::new(0));
+        let mut former = new_shares(10, &[], OwnerEpoch::new(u64::MAX));
+        let mut next = new_shares(10, &[], OwnerEpoch::new(0));
         let (former, next) = (packets(&mut former, 200), packets(&mut next, 200));
         assert!(former.iter().chain(&next).all(|packet| packet.get() >= FIRST_PACKET));
         assert!(former.iter().all(|packet| !next.contains(packet)));
@@ -240,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_client_that_acknowledges_nothing_has_a_bound() {
-        let mut shares = Shares::new(10, &[], OwnerEpoch::FIRST);
+        let mut shares = new_shares(10, &[], OwnerEpoch::FIRST);
         let packet = packets(&mut shares, 256)[0];
         assert_eq!(shares.take(&messages(1)).map(|_| ()), Err(Full));
         assert!(shares.acknowledge(packet).is_some() && shares.acknowledge(packet).is_none());
@@ -248,10 +287,26 @@ mod tests {
     }
 
     #[test]
+    fn the_text_of_a_share_is_charged_while_it_is_joined_or_has_unacknowledged_messages() {
+        let (backlog, share) =
+            (Backlog::new(Budget::new(0)), Box::<str>::from(format!("$share/{}/a", "g".repeat(60_000))));
+        let mut shares = Shares::new(10, std::slice::from_ref(&share), OwnerEpoch::FIRST, backlog.records());
+        let copies = || backlog.node().used().div_ceil(share.len());
+        assert_eq!(copies(), TEXT_COPIES);
+        shares.take(&SharedDelivery { share: share.clone(), ..messages(10) }).unwrap();
+        assert!(shares.leave(&share) && !shares.leave(&share));
+        assert_eq!(copies(), 10);
+        for packet in shares.unacknowledged.keys().copied().collect::<Vec<_>>() {
+            shares.acknowledge(packet);
+        }
+        assert_eq!(copies(), 0);
+    }
+
+    #[test]
     fn all_shares_of_a_connection_divide_its_window() {
         let texts: Vec<Box<str>> = (0..64).map(|number| format!("$share/g/{number}").into()).collect();
         let window =
-            |receive_maximum, shares: usize| Shares::new(receive_maximum, &texts[..shares], OwnerEpoch::FIRST).window();
+            |receive_maximum, shares: usize| new_shares(receive_maximum, &texts[..shares], OwnerEpoch::FIRST).window();
         assert_eq!([window(100, 1), window(100, 4), window(100, 64), window(3, 1)], [32, 16, 1, 3]);
     }
 }

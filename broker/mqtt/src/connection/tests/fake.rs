@@ -200,6 +200,9 @@ impl Session for FakeSession {
         packet_id: Option<PacketId>,
     ) -> impl Future<Output = Published> + Send + 'static {
         assert_ne!(message.topic, "panic", "requested by the test");
+        if message.topic == "slow" {
+            std::thread::sleep(Duration::from_millis(2));
+        }
         let published = self.0.state.lock().published;
         self.0.answer(Call::Publish(Box::new(message), packet_id), published)
     }
@@ -210,7 +213,13 @@ impl Session for FakeSession {
     }
 
     fn subscribe(&self, subscriptions: Vec<Subscription>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
-        let granted = |wanted: &Subscription| ReasonCode::try_from(u8::from(wanted.qos)).unwrap();
+        let granted = |wanted: &Subscription| {
+            if wanted.filter.starts_with("no-room") {
+                ReasonCode::QuotaExceeded
+            } else {
+                ReasonCode::try_from(u8::from(wanted.qos)).unwrap()
+            }
+        };
         let grants = subscriptions.iter().map(granted).collect();
         self.0.answer(Call::Subscribe(subscriptions), grants)
     }

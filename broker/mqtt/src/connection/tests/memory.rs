@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use covey_codec::packet::Publish;
+use covey_codec::packet::{Publish, PublishProperties};
 use covey_codec::{Packet, QoS, ReasonCode, encode};
 use tokio::time::{Instant, sleep};
 
-use super::client::{Client, connect, publish};
+use super::client::{Client, connect, publish, subscribe, text};
 use super::deliver::delivery;
 use super::fake::{Call, Count};
 use super::{Bench, SECOND, V5, limits};
@@ -168,4 +168,43 @@ async fn a_large_payload_is_not_copied_for_each_connection() {
     let _client = behind(&bench).await;
     sleep(SECOND).await;
     assert!(used(&bench) < 1000, "{} bytes are charged", used(&bench));
+}
+
+/// Expects that the client is charged at least `bytes`, and is closed for it only when the budget is exceeded.
+async fn expect_charged(bench: &Bench, mut client: Client, bytes: usize) {
+    client.ping().await;
+    client.expect_silence(5 * SECOND).await;
+    assert!(used(bench) > bytes, "{} bytes are charged", used(bench));
+    let _others = others(bench, 1);
+    client.expect_end(ReasonCode::QuotaExceeded).await;
+    assert_eq!(used(bench), (1 << 20) + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_topic_aliases_are_charged_and_short_ones_are_not() {
+    let bench = bench();
+    let mut client = bench.connect(V5).await;
+    let aliased = |alias, length| {
+        let properties = PublishProperties { topic_alias: Some(alias), ..PublishProperties::default() };
+        Packet::Publish(Publish { topic: text(&"x".repeat(length)), properties, ..publish(QoS::AtMostOnce, 0) })
+    };
+    client.send_all([aliased(1, 60_000), aliased(1, 1000), aliased(2, 1000)]).await;
+    client.ping().await;
+    assert_eq!(used(&bench), 0);
+    client.send_all([aliased(1, 60_000), aliased(2, 60_000)]).await;
+    expect_charged(&bench, client, 110_000).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn filters_that_the_session_has_refused_are_charged() {
+    let bench = bench();
+    let mut client = bench.connect(V5).await;
+    let [granted, refused] = ["granted", "no-room"].map(|name| format!("{name}/{}", "x".repeat(60_000)));
+    client.send(subscribe(1, &[(&granted, QoS::AtMostOnce)])).await;
+    client.suback().await;
+    client.ping().await;
+    assert_eq!(used(&bench), 0, "the limit of subscriptions counts it");
+    client.send(subscribe(2, &[(&refused, QoS::AtMostOnce)])).await;
+    assert_eq!(client.suback().await.reasons, [ReasonCode::QuotaExceeded]);
+    expect_charged(&bench, client, 50_000).await;
 }

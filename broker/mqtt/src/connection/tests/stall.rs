@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::{io, pin::Pin};
 
-use covey_codec::packet::Connect;
+use covey_codec::packet::{Connect, Publish};
 use covey_codec::{Packet, QoS, ReasonCode};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::time::{Instant, sleep};
 
-use super::client::{Client, connect, publish};
+use super::client::{Client, connect, publish, text};
 use super::deliver::delivery;
 use super::fake::{Call, Count};
 use super::{Bench, SECOND, V5, V311, serve};
@@ -66,6 +66,20 @@ async fn a_client_that_sends_much_at_once_leaves_time_for_others() {
     assert!(begun(&bench) < 200, "{} publishes were handled before this task had its turn", begun(&bench));
     client.ping().await;
     assert_eq!(begun(&bench), 500);
+}
+
+#[tokio::test]
+async fn a_client_whose_packets_take_long_leaves_time_for_others() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    let slow = Publish { topic: text("slow"), ..publish(QoS::AtMostOnce, 0) };
+    client.send_all((0..60).map(|_| Packet::Publish(slow.clone()))).await;
+    while begun(&bench) == 0 {
+        tokio::task::yield_now().await;
+    }
+    assert!(begun(&bench) < 10, "{} publishes were handled before this task had its turn", begun(&bench));
+    client.ping().await;
+    assert_eq!(begun(&bench), 60);
 }
 
 #[tokio::test(start_paused = true)]

@@ -219,3 +219,11 @@ async fn a_packet_names_a_bounded_number_of_filters_also_if_they_are_all_the_sam
     client.send(unsubscribe(2, &vec!["a"; 10_001])).await;
     client.expect_end(ReasonCode::QuotaExceeded).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_filters_of_a_packet_above_its_limit_are_not_checked_against_the_rules() {
+    let bench = Bench::with(Limits { max_packet_size: 1 << 20, ..limits() });
+    let mut client = bench.connect(V5).await;
+    client.send(subscribe(1, &vec![("denied", QoS::AtMostOnce); 10_001])).await;
+    assert_eq!(client.suback().await.reasons[9_999..], [ReasonCode::NotAuthorized, ReasonCode::QuotaExceeded]);
+}

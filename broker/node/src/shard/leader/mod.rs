@@ -60,6 +60,8 @@ const ACK_COALESCE_DELAY: Duration = Duration::from_millis(20);
 const ACK_MAX_DELAY: Duration = Duration::from_millis(200);
 /// Pause before a message is read again for which its link had no room. A fast link takes a full window in this time.
 const RESUME_DELAY: Duration = Duration::from_millis(5);
+/// Time after which a turn takes no further input. A QoS 0 message is matched here, and can match thousands of filters.
+const INPUT_TURN: Duration = Duration::from_millis(2);
 /// Pause before the leader begins again if it still leads: when Raft rejected an entry on an overloaded machine, all
 /// nodes resend, which adds to the load.
 const REENTRY_DELAY: Duration = Duration::from_millis(100);
@@ -235,8 +237,7 @@ impl Leader {
                     () = tokio::time::sleep(REENTRY_DELAY) => continue,
                 }
             }
-            self.take_queued_input(current);
-            self.finish_turn(current);
+            self.complete_turn(current).await;
         }
     }
 
@@ -269,12 +270,19 @@ impl Leader {
         self.release_copies(term);
     }
 
-    /// Handles queued input, up to 1024 items, so that the batch grows with the load.
-    fn take_queued_input(&mut self, term: &mut Term) {
+    /// Handles queued input, up to 1024 items, so that the batch grows with the load, and finishes the turn. Other tasks run next
+    /// if the input has taken [`INPUT_TURN`].
+    async fn complete_turn(&mut self, term: &mut Term) {
+        let began = tokio::time::Instant::now();
         for _ in 0..1024 {
-            let Ok(inbound) = self.inbound.try_recv() else { return };
+            let Ok(inbound) = self.inbound.try_recv() else { break };
             self.on_inbound(term, inbound);
+            if began.elapsed() >= INPUT_TURN {
+                self.finish_turn(term);
+                return tokio::task::yield_now().await;
+            }
         }
+        self.finish_turn(term);
     }
 
     /// Gives messages of shares to members with room.

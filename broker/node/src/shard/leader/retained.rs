@@ -31,6 +31,8 @@ const MAX_WOKEN: usize = 16;
 /// Topics with live copies above which readings no longer wait for room. The shard notes them until a reading is complete, in a
 /// row that it writes with each.
 const MAX_LIVE_COPIES: usize = 1000;
+/// Bytes of proposed slices of a session from which on its readings wait even then. Thousands of them may have a slice at once.
+const MAX_HURRIED_BYTES: u64 = 4 << 20;
 
 /// What is still to be read for a subscription.
 #[derive(Debug, Clone)]
@@ -105,7 +107,7 @@ impl Reader {
         let (inbox, limits) = (&session.inbox, session.profile.limits);
         let messages = inbox.len() + self.proposed.messages + more.messages;
         let bytes = inbox.bytes() + self.proposed.bytes + more.bytes;
-        self.is_hurried
+        (self.is_hurried && self.proposed.bytes < MAX_HURRIED_BYTES)
             || messages <= 1
             || (messages <= limits.messages as usize / usize::from(part) && bytes <= limits.bytes / u64::from(part))
     }
@@ -317,9 +319,35 @@ impl Leader {
 mod tests {
     use std::future::pending;
 
+    use covey_core::shard::{Claim, Entry, Limits};
+    use covey_types::{ConnectionId, NodeEpoch, NodeId};
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn readings_that_do_not_wait_for_room_wait_for_their_proposed_slices() {
+        let claim = Claim {
+            client: "c".into(),
+            principal: "p".into(),
+            node: NodeId::new(1),
+            epoch: NodeEpoch::FIRST,
+            connection: ConnectionId::new(1),
+            clean_start: false,
+            expiry: 60,
+            will: None,
+            limits: Limits { messages: 10, bytes: 1000, subscriptions: 1 },
+        };
+        let (mut state, mut readings) = (ShardState::default(), Readings::default());
+        state.apply(Entry { time: 0, operations: vec![Operation::Claim(claim)] }, &mut BTreeMap::new());
+        let (session, reader) = (state.session_of("c").unwrap().1, readings.reader("c", OwnerEpoch::FIRST).unwrap());
+        reader.is_hurried = true;
+        let has_room = [MAX_HURRIED_BYTES - 1, MAX_HURRIED_BYTES].map(|bytes| {
+            reader.proposed = Size { messages: 64, bytes };
+            reader.has_room(session, Size { messages: 1, bytes: 1 }, 2)
+        });
+        assert_eq!(has_room, [true, false]);
+    }
 
     #[tokio::test]
     async fn a_search_ends_with_its_reading() {

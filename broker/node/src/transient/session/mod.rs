@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_codec::{MqttStr, PacketId};
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Options;
-use covey_core::topic::{Filter, Name};
+use covey_core::topic::{Filter, Name, SplitName};
+use covey_mqtt::budget::Records;
 use covey_mqtt::session::{Delivery, Event, Subscription};
 use covey_types::ConnectionId;
 
@@ -20,6 +21,8 @@ const LIVE_COPIES: usize = 1000;
 const LIVE_COPY_BYTES: usize = 1 << 20;
 /// Requests for retained messages above which a repeated SUBSCRIBE joins the one before it.
 const MAX_REQUESTS: usize = 1000;
+/// Bytes of memory that a request or a live copy takes, besides its text.
+const RECORD_BYTES: usize = 192;
 
 /// State of a transient session.
 #[derive(Debug)]
@@ -44,6 +47,8 @@ pub(crate) struct TransientSession {
     requests: BTreeMap<u64, Request>,
     /// True while a task sends retained messages.
     is_sending: bool,
+    /// Counts the live copies and the repeated requests, which the limit of subscriptions does not.
+    records: Records,
 }
 
 /// A SUBSCRIBE that asks for retained messages.
@@ -58,10 +63,8 @@ pub(crate) struct Request {
 }
 
 /// A subscription that awaits retained messages.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Awaiting {
-    /// Its filter.
-    filter: Filter,
     /// Numbers of the SUBSCRIBEs that ask for them: each gets its own copies ([MQTT-3.8.4-3]).
     requests: BTreeSet<u64>,
     /// Places of those that are in the queue.
@@ -123,7 +126,7 @@ impl LiveCopies {
 
 impl TransientSession {
     /// Returns a session without subscriptions, for a client with this Receive Maximum.
-    pub(crate) fn new(connection: ConnectionId, receive_maximum: u16) -> Self {
+    pub(crate) fn new(connection: ConnectionId, receive_maximum: u16, records: Records) -> Self {
         Self {
             connection,
             queue: Queue::new(receive_maximum),
@@ -135,7 +138,13 @@ impl TransientSession {
             last_request: 0,
             requests: BTreeMap::new(),
             is_sending: false,
+            records,
         }
+    }
+
+    fn charge_records(&mut self) {
+        let repeated = self.requests.len().saturating_sub(self.awaiting.len());
+        self.records.set(self.live.bytes + RECORD_BYTES * (self.live.topics.len() + repeated));
     }
 
     /// Reserves the packet id of a QoS 2 publish. Returns `false` if it was reserved and not released.
@@ -163,7 +172,7 @@ impl TransientSession {
             return None;
         }
         let (change, is_new) = filters.insert(filter, self.connection, options);
-        self.subscriptions.insert(text.clone(), filter.clone());
+        self.subscriptions.entry(text.clone()).or_insert_with(|| filter.clone());
         Some(Granted { change, is_new })
     }
 
@@ -172,6 +181,7 @@ impl TransientSession {
         for place in self.awaiting.remove(text).map(|awaiting| awaiting.places).into_iter().flatten() {
             self.requests.remove(&place);
         }
+        self.end_awaiting();
         self.subscriptions.remove(text).is_some_and(|filter| filters.remove(&filter, self.connection))
     }
 
@@ -184,14 +194,13 @@ impl TransientSession {
 
     /// Notes that a subscription awaits retained messages, which are to be read when all nodes know it.
     pub(crate) fn await_retained(&mut self, wanted: &Subscription, filter: Filter) -> Request {
+        // Each SUBSCRIBE brings a copy of the text, and all requests for a filter share the first one.
+        let filter = self.subscriptions.get(&wanted.filter).cloned().unwrap_or(filter);
+        let wanted = Subscription { filter: filter.clone().into_inner(), ..wanted.clone() };
         self.last_request += 1;
-        let awaiting = self.awaiting.entry(wanted.filter.clone()).or_insert_with(|| Awaiting {
-            filter: filter.clone(),
-            requests: BTreeSet::new(),
-            places: BTreeSet::new(),
-        });
+        let awaiting = self.awaiting.entry(wanted.filter.clone()).or_default();
         awaiting.requests.insert(self.last_request);
-        Request { wanted: wanted.clone(), filter, number: self.last_request }
+        Request { wanted, filter, number: self.last_request }
     }
 
     /// Queues requests whose subscription all nodes know. Returns whether a task that sends the messages must be started.
@@ -212,6 +221,7 @@ impl TransientSession {
                 self.requests.insert(request.number, request);
             }
         }
+        self.charge_records();
         !self.requests.is_empty() && !std::mem::replace(&mut self.is_sending, true)
     }
 
@@ -261,21 +271,33 @@ impl TransientSession {
                 self.awaiting.remove(&request.wanted.filter);
             }
         }
+        self.end_awaiting();
+    }
+
+    /// Forgets the live copies if no subscription awaits retained messages any more.
+    fn end_awaiting(&mut self) {
         if self.awaiting.is_empty() {
             self.live = LiveCopies::default();
         }
+        self.charge_records();
     }
 
     /// Ends all requests: the connection has ended.
     pub(crate) fn end_requests(&mut self) {
         self.awaiting.clear();
         self.requests.clear();
+        self.end_awaiting();
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
     pub(crate) fn note_live_copy(&mut self, name: &Name, index: u64) {
-        if self.awaiting.values().any(|awaiting| awaiting.filter.matches(name)) {
+        if self.awaiting.is_empty() {
+            return;
+        }
+        let split = SplitName::new(name);
+        if self.awaiting.keys().any(|filter| split.is_matched_by(filter.as_bytes())) {
             self.live.note(name.as_str(), index, self.last_request);
+            self.charge_records();
         }
     }
 
@@ -303,150 +325,4 @@ impl TransientSession {
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use covey_codec::QoS;
-    use covey_codec::packet::PublishProperties;
-    use covey_mqtt::session::Message;
-
-    use super::*;
-    use crate::publish::message;
-
-    const OPTIONS: Options =
-        Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
-
-    fn wanted(text: &str) -> Subscription {
-        Subscription {
-            filter: MqttStr::new(text).unwrap(),
-            qos: QoS::AtLeastOnce,
-            no_local: false,
-            retain_as_published: false,
-            retain_handling: 0,
-            identifier: None,
-        }
-    }
-
-    fn subscribed(filters: &Filters, text: &str) -> (TransientSession, MqttStr, Request) {
-        let mut session = TransientSession::new(ConnectionId::new(1), 10);
-        let (text, filter) = (MqttStr::new(text).unwrap(), text.parse().unwrap());
-        assert!(session.subscribe(filters, &text, &filter, OPTIONS, 1).unwrap().is_new);
-        let request = session.await_retained(&wanted(&text), filter);
-        (session, text, request)
-    }
-
-    fn retained(topic: &str, index: u64) -> Publication {
-        Publication {
-            topic: topic.into(),
-            qos: QoS::AtLeastOnce,
-            retain: true,
-            publisher: None,
-            expiry: None,
-            retained_index: Some(index),
-            once: None,
-            body: Bytes::new(),
-        }
-    }
-
-    #[test]
-    fn an_older_retained_copy_never_follows_a_newer_live_one() {
-        let filters = Filters::new(u64::MAX);
-        let (mut session, _, request) = subscribed(&filters, "a/+");
-        // Live copies of two publishers arrive in another order than the retained group stored them.
-        session.note_live_copy(&"a/b".parse().unwrap(), 9);
-        session.note_live_copy(&"a/b".parse().unwrap(), 7);
-        session.note_live_copy(&"b".parse().unwrap(), 9);
-        let admit = |topic, index| session.admit_retained(&request, &retained(topic, index));
-        assert_eq!([admit("a/b", 8), admit("a/b", 9)], [Admission::Outdated; 2]);
-        assert_eq!([admit("a/b", 10), admit("a/c", 8)], [Admission::Send; 2]);
-    }
-
-    #[test]
-    fn live_copies_are_bounded_in_bytes() {
-        let filters = Filters::new(u64::MAX);
-        let (mut session, _, request) = subscribed(&filters, "#");
-        let topic = |index: u64| format!("{index}{}", "x".repeat(60_000));
-        (1..=100).for_each(|index| session.note_live_copy(&topic(index).parse().unwrap(), index));
-        let admit = |index| session.admit_retained(&request, &retained(&topic(index), index));
-        assert_eq!([admit(50), admit(100)], [Admission::Send, Admission::Outdated]);
-    }
-
-    #[test]
-    fn each_subscribe_gets_its_copies() {
-        let filters = Filters::new(u64::MAX);
-        let (mut session, _, first) = subscribed(&filters, "a");
-        let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
-        session.end_request(&first);
-        let admit = |request| session.admit_retained(request, &retained("a", 8));
-        assert_eq!([admit(&first), admit(&second)], [Admission::Unwanted, Admission::Send]);
-    }
-
-    #[test]
-    fn a_repeated_subscribe_gets_what_came_live_before_it() {
-        let filters = Filters::new(u64::MAX);
-        let (mut session, _, first) = subscribed(&filters, "a");
-        session.note_live_copy(&"a".parse().unwrap(), 8);
-        let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
-        let admit = |request| session.admit_retained(request, &retained("a", 8));
-        assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
-    }
-
-    #[test]
-    fn one_task_serves_all_requests_and_their_number_is_bounded() {
-        let filters = Filters::new(u64::MAX);
-        let (mut session, _, first) = subscribed(&filters, "a");
-        assert!(session.queue_requests(vec![first]));
-        for _ in 0..2 * MAX_REQUESTS {
-            let request = session.await_retained(&wanted("a"), "a".parse().unwrap());
-            assert!(!session.queue_requests(vec![request]), "a task is running");
-        }
-        assert_eq!(session.requests.len(), MAX_REQUESTS);
-        while let Some(request) = session.next_request() {
-            session.end_request(&request);
-        }
-        assert!(session.awaiting.is_empty());
-        let request = session.await_retained(&wanted("a"), "a".parse().unwrap());
-        assert!(session.queue_requests(vec![request]));
-    }
-
-    #[test]
-    fn a_retained_message_waits_until_it_can_be_sent_at_once() {
-        let filters = Filters::new(u64::MAX);
-        let (mut session, text, request) = subscribed(&filters, "a");
-        let message = message::decode(
-            &message::encode(&Message {
-                topic: text,
-                payload: Bytes::new(),
-                qos: QoS::AtLeastOnce,
-                retain: false,
-                properties: PublishProperties::default(),
-            }),
-            QoS::AtLeastOnce,
-            false,
-            None,
-        )
-        .unwrap();
-        for _ in 0..10 {
-            session.push(Box::new(Delivery::new(message.clone(), vec![]))).unwrap();
-        }
-        assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Wait, "the window is 10");
-        assert!(session.acknowledge(&[PacketId::new(2).unwrap()]).is_empty());
-        assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Send);
-    }
-
-    #[test]
-    fn a_removed_subscription_awaits_nothing_and_leaves_room() {
-        let filters = Filters::new(u64::MAX);
-        let (mut session, text, request) = subscribed(&filters, "a");
-        session.queue_requests(vec![request.clone()]);
-        let (other, filter) = (MqttStr::new("b").unwrap(), "b".parse().unwrap());
-        assert_eq!(session.subscribe(&filters, &other, &filter, OPTIONS, 1), None);
-        assert!(session.awaits(&request));
-        assert!(session.unsubscribe(&filters, &text));
-        assert!(!session.unsubscribe(&filters, &text) && !session.awaits(&request));
-        assert_eq!(session.admit_retained(&request, &retained("a", 1)), Admission::Unwanted);
-        assert!(session.requests.is_empty() && !session.queue_requests(vec![request]));
-        assert!(session.subscribe(&filters, &other, &filter, OPTIONS, 1).is_some());
-        session.forget(&filters);
-        assert!(filters.matches(&"b".parse().unwrap(), |_| false).is_empty());
-    }
-}
+mod tests;

@@ -1,0 +1,180 @@
+//! A transient session, and the order of its retained and live messages.
+
+use bytes::Bytes;
+use covey_codec::QoS;
+use covey_codec::packet::PublishProperties;
+use covey_mqtt::budget::{Backlog, Budget};
+use covey_mqtt::session::Message;
+
+use super::*;
+use crate::publish::message;
+
+const OPTIONS: Options =
+    Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+
+fn wanted(text: &str) -> Subscription {
+    Subscription {
+        filter: MqttStr::new(text).unwrap(),
+        qos: QoS::AtLeastOnce,
+        no_local: false,
+        retain_as_published: false,
+        retain_handling: 0,
+        identifier: None,
+    }
+}
+
+fn subscribed(filters: &Filters, text: &str) -> (TransientSession, MqttStr, Request) {
+    subscribed_with(filters, text, &Backlog::new(Budget::new(0)))
+}
+
+fn subscribed_with(filters: &Filters, text: &str, backlog: &Backlog) -> (TransientSession, MqttStr, Request) {
+    let mut session = TransientSession::new(ConnectionId::new(1), 10, backlog.records());
+    let (text, filter) = (MqttStr::new(text).unwrap(), text.parse().unwrap());
+    assert!(session.subscribe(filters, &text, &filter, OPTIONS, 1).unwrap().is_new);
+    let request = session.await_retained(&wanted(&text), filter);
+    (session, text, request)
+}
+
+fn retained(topic: &str, index: u64) -> Publication {
+    Publication {
+        topic: topic.into(),
+        qos: QoS::AtLeastOnce,
+        retain: true,
+        publisher: None,
+        expiry: None,
+        retained_index: Some(index),
+        once: None,
+        body: Bytes::new(),
+    }
+}
+
+#[test]
+fn an_older_retained_copy_never_follows_a_newer_live_one() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, _, request) = subscribed(&filters, "a/+");
+    // Live copies of two publishers arrive in another order than the retained group stored them.
+    session.note_live_copy(&"a/b".parse().unwrap(), 9);
+    session.note_live_copy(&"a/b".parse().unwrap(), 7);
+    session.note_live_copy(&"b".parse().unwrap(), 9);
+    let admit = |topic, index| session.admit_retained(&request, &retained(topic, index));
+    assert_eq!([admit("a/b", 8), admit("a/b", 9)], [Admission::Outdated; 2]);
+    assert_eq!([admit("a/b", 10), admit("a/c", 8)], [Admission::Send; 2]);
+}
+
+#[test]
+fn live_copies_are_bounded_in_bytes() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, _, request) = subscribed(&filters, "#");
+    let topic = |index: u64| format!("{index}{}", "x".repeat(60_000));
+    (1..=100).for_each(|index| session.note_live_copy(&topic(index).parse().unwrap(), index));
+    let admit = |index| session.admit_retained(&request, &retained(&topic(index), index));
+    assert_eq!([admit(50), admit(100)], [Admission::Send, Admission::Outdated]);
+}
+
+#[test]
+fn each_subscribe_gets_its_copies() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, _, first) = subscribed(&filters, "a");
+    let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
+    session.end_request(&first);
+    let admit = |request| session.admit_retained(request, &retained("a", 8));
+    assert_eq!([admit(&first), admit(&second)], [Admission::Unwanted, Admission::Send]);
+}
+
+#[test]
+fn a_repeated_subscribe_gets_what_came_live_before_it() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, _, first) = subscribed(&filters, "a");
+    session.note_live_copy(&"a".parse().unwrap(), 8);
+    let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
+    let admit = |request| session.admit_retained(request, &retained("a", 8));
+    assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
+}
+
+#[test]
+fn one_task_serves_all_requests_and_their_number_is_bounded() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, _, first) = subscribed(&filters, "a");
+    assert!(session.queue_requests(vec![first]));
+    for _ in 0..2 * MAX_REQUESTS {
+        let request = session.await_retained(&wanted("a"), "a".parse().unwrap());
+        assert!(!session.queue_requests(vec![request]), "a task is running");
+    }
+    assert_eq!(session.requests.len(), MAX_REQUESTS);
+    while let Some(request) = session.next_request() {
+        session.end_request(&request);
+    }
+    assert!(session.awaiting.is_empty());
+    let request = session.await_retained(&wanted("a"), "a".parse().unwrap());
+    assert!(session.queue_requests(vec![request]));
+}
+
+#[test]
+fn a_retained_message_waits_until_it_can_be_sent_at_once() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, text, request) = subscribed(&filters, "a");
+    let message = message::decode(
+        &message::encode(&Message {
+            topic: text,
+            payload: Bytes::new(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            properties: PublishProperties::default(),
+        }),
+        QoS::AtLeastOnce,
+        false,
+        None,
+    )
+    .unwrap();
+    for _ in 0..10 {
+        session.push(Box::new(Delivery::new(message.clone(), vec![]))).unwrap();
+    }
+    assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Wait, "the window is 10");
+    assert!(session.acknowledge(&[PacketId::new(2).unwrap()]).is_empty());
+    assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Send);
+}
+
+#[test]
+fn a_removed_subscription_awaits_nothing_and_leaves_room() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, text, request) = subscribed(&filters, "a");
+    session.queue_requests(vec![request.clone()]);
+    let (other, filter) = (MqttStr::new("b").unwrap(), "b".parse().unwrap());
+    assert_eq!(session.subscribe(&filters, &other, &filter, OPTIONS, 1), None);
+    assert!(session.awaits(&request));
+    assert!(session.unsubscribe(&filters, &text));
+    assert!(!session.unsubscribe(&filters, &text) && !session.awaits(&request));
+    assert_eq!(session.admit_retained(&request, &retained("a", 1)), Admission::Unwanted);
+    assert!(session.requests.is_empty() && !session.queue_requests(vec![request]));
+    assert!(session.subscribe(&filters, &other, &filter, OPTIONS, 1).is_some());
+    session.forget(&filters);
+    assert!(filters.matches(&"b".parse().unwrap(), |_| false).is_empty());
+}
+
+#[test]
+fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
+    let (filters, backlog, text) = (Filters::new(u64::MAX), Backlog::new(Budget::new(0)), "x".repeat(60_000));
+    let (mut session, _, first) = subscribed_with(&filters, &text, &backlog);
+    for _ in 0..MAX_REQUESTS {
+        let (wanted, filter) = (wanted(&text), text.parse().unwrap());
+        session.subscribe(&filters, &wanted.filter, &filter, OPTIONS, 1).unwrap();
+        let request = session.await_retained(&wanted, filter);
+        session.queue_requests(vec![request]);
+    }
+    let texts = session.requests.values().flat_map(|one| [one.filter.as_bytes(), one.wanted.filter.as_bytes()]);
+    assert_eq!(texts.map(<[u8]>::as_ptr).collect::<BTreeSet<_>>(), [first.filter.as_bytes().as_ptr()].into());
+    assert!(backlog.bytes() > MAX_REQUESTS * size_of::<Request>(), "{}", backlog.bytes());
+    session.unsubscribe(&filters, &first.wanted.filter);
+    assert_eq!(backlog.node().used(), 0);
+}
+
+#[test]
+fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
+    let (filters, backlog) = (Filters::new(u64::MAX), Backlog::new(Budget::new(0)));
+    let (mut session, _, request) = subscribed_with(&filters, "#", &backlog);
+    (1..=10)
+        .for_each(|index| session.note_live_copy(&format!("{index}{}", "x".repeat(60_000)).parse().unwrap(), index));
+    assert!(backlog.node().used() > 590_000, "{}", backlog.node().used());
+    session.end_request(&request);
+    assert_eq!(backlog.node().used(), 0);
+}
