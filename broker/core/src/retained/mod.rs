@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::rows::{self, Rows, Unreadable, UnreadableEntry};
 use crate::shard::Once;
-use crate::topic::{Filter, Name, Names};
+use crate::topic::{Filter, Name, Names, Position};
 use written::Written;
 
 /// Most writes in one entry. A node proposes one entry at a time, so it awaits the outcomes of no more than these.
@@ -367,10 +367,10 @@ impl RetainedState {
     pub fn slice(
         &self,
         filter: &Filter,
-        after: Option<&Name>,
+        after: Option<&Position>,
         as_of: u64,
         now: u64,
-    ) -> (Vec<(Name, Message)>, Option<Name>) {
+    ) -> (Vec<(Name, Message)>, Option<Position>) {
         let (mut found, mut bytes, mut visits, mut topic_bytes, mut last) = (Vec::new(), 0, 0, 0, None);
         self.messages.search(filter, after, |name, message| {
             visits += 1;
@@ -385,7 +385,7 @@ impl RetainedState {
             if has_room && visits < SLICE_VISITS && topic_bytes < SLICE_TOPIC_BYTES {
                 return ControlFlow::Continue(());
             }
-            last = Some(name.detached());
+            last = Some(Position::behind(name.as_bytes()));
             ControlFlow::Break(())
         });
         (found, last)

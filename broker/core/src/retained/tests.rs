@@ -105,7 +105,7 @@ fn a_slice_looks_at_few_long_topics() {
     let mut state = RetainedState::new(1 << 30);
     state.apply(1, Entry { writes: (1..=9).map(long_write).collect(), ..Entry::default() }, &mut BTreeMap::new());
     let (_, last) = state.slice(&"+/+/nothing".parse().unwrap(), None, 1, 0);
-    assert_eq!(last.unwrap().as_str().get(..3), Some("002"));
+    assert_eq!(last, Some(Position::behind(long_write(2).topic.as_bytes())));
 }
 
 /// A message is charged for its topic once, as a part of its body.
@@ -116,11 +116,6 @@ fn a_topic_is_in_memory_once_also_after_a_restart() {
     for state in [state, RetainedState::restore(1 << 30, rows).unwrap()] {
         let is_part = |name: &Name, message: &Message| message.body.as_ptr_range().contains(&name.as_bytes().as_ptr());
         assert_eq!(state.messages.iter().filter(|(name, message)| is_part(name, message)).count(), 3);
-        let (found, last) = state.slice(&"#".parse().unwrap(), None, 1, 0);
-        assert!(
-            !is_part(&last.unwrap(), &found.last().unwrap().1),
-            "a reader would keep the body of a deleted message"
-        );
     }
 }
 

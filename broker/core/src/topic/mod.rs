@@ -14,6 +14,7 @@ pub(crate) mod any;
 mod filter;
 mod names;
 mod patterns;
+mod position;
 mod tree;
 
 use std::fmt;
@@ -28,6 +29,7 @@ pub use covey_codec::topic::Error as SyntaxError;
 pub use self::filter::{Filter, SplitName};
 pub use self::names::Names;
 pub use self::patterns::{PATTERN_LEVELS, Patterns};
+pub use self::position::Position;
 pub use self::tree::Tree;
 
 /// Reason why a text is not a name, filter or subscription.
@@ -75,12 +77,6 @@ impl Name {
     /// ([MQTT-4.7.2-1]).
     pub fn is_reserved(&self) -> bool {
         self.as_bytes().first() == Some(&b'$')
-    }
-
-    /// Returns a copy with bytes of its own, which does not keep a larger buffer in memory.
-    #[must_use]
-    pub fn detached(&self) -> Self {
-        Self(self.0.detached())
     }
 
     /// Returns the shared text.

@@ -9,7 +9,8 @@ use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 
-use super::{Filter, Name, split_level};
+use super::position::{Fingerprint, fingerprint};
+use super::{Filter, Name, Position, split_level};
 
 /// Bytes of two names that are compared at a time while they are equal. Clients can make names that share 65,000 bytes.
 const CHUNK_BYTES: usize = 128;
@@ -18,6 +19,8 @@ const CHUNK_BYTES: usize = 128;
 #[derive(Debug, Clone)]
 pub struct Names<V> {
     map: BTreeMap<Key, (Name, V)>,
+    /// The names that are too long for a [`Position`].
+    long: BTreeMap<Fingerprint, Bytes>,
 }
 
 /// A position in the order of names: `topic` itself or, with `after`, the position behind `topic` and everything below
@@ -56,7 +59,7 @@ impl PartialOrd for Key {
 
 impl<V> Default for Names<V> {
     fn default() -> Self {
-        Self { map: BTreeMap::new() }
+        Self { map: BTreeMap::new(), long: BTreeMap::new() }
     }
 }
 
@@ -79,11 +82,15 @@ impl<V> Names<V> {
     /// Sets the value of a name and returns the previous one.
     pub fn insert(&mut self, name: Name, value: V) -> Option<V> {
         let key = Key::of(name.clone().into_inner().into_bytes());
+        self.long.extend(fingerprint(&key.topic).map(|fingerprint| (fingerprint, key.topic.clone())));
         self.map.insert(key, (name, value)).map(|(_, value)| value)
     }
 
     /// Removes a name and returns its value.
     pub fn remove(&mut self, name: &Name) -> Option<V> {
+        if let Some(fingerprint) = fingerprint(name.as_bytes()) {
+            self.long.remove(&fingerprint);
+        }
         self.map.remove(&Key::of(name.clone().into_inner().into_bytes())).map(|(_, value)| value)
     }
 
@@ -103,11 +110,13 @@ impl<V> Names<V> {
     pub fn search<'a>(
         &'a self,
         filter: &Filter,
-        after: Option<&Name>,
+        after: Option<&Position>,
         mut visit: impl FnMut(&'a Name, Option<&'a V>) -> ControlFlow<()>,
     ) {
-        let key = |name: &Name| Key::of(Bytes::copy_from_slice(name.as_bytes()));
-        let mut from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(key(after)));
+        let mut from = after.map_or(Bound::Unbounded, |after| {
+            let whole = after.fingerprint.and_then(|fingerprint| self.long.get(&fingerprint));
+            Bound::Excluded(Key::of(whole.unwrap_or(&after.beginning).clone()))
+        });
         while let Some((key, (name, value))) = self.map.range((from, Bound::Unbounded)).next() {
             let step = step(filter.as_bytes(), &key.topic);
             if visit(name, matches!(step, Step::Match).then_some(value)).is_break() {
@@ -211,13 +220,13 @@ mod tests {
             for (number, name) in names.iter().enumerate() {
                 prop_assert_eq!(index.insert(name.clone(), number), None);
             }
-            let (mut found, mut last): (Vec<(Name, usize)>, Option<Name>) = (Vec::new(), None);
+            let (mut found, mut last): (Vec<(Name, usize)>, Option<Position>) = (Vec::new(), None);
             // Three names at a time, whether they match or not.
             loop {
                 let (after, mut seen) = (last.take(), 0);
                 index.search(&filter, after.as_ref(), |name, value| {
                     found.extend(value.map(|value| (name.clone(), *value)));
-                    last = Some(name.clone());
+                    last = Some(Position::behind(name.as_bytes()));
                     seen += 1;
                     if seen == 3 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 });
@@ -239,6 +248,30 @@ mod tests {
             }
             prop_assert!(index.is_empty());
         }
+    }
+
+    #[test]
+    fn a_position_behind_a_long_name_is_small_and_no_name_is_left_out_when_that_one_is_removed() {
+        let name = |first: &str, last: &str| format!("{first}{}{last}", "x".repeat(60_000)).parse::<Name>().unwrap();
+        let mut index = Names::new();
+        for (number, (first, last)) in [("a", "1"), ("b", "1"), ("b", "2"), ("b", "3"), ("c", "1")].iter().enumerate() {
+            index.insert(name(first, last), number);
+        }
+        let position = Position::behind(name("b", "2").as_bytes());
+        assert_eq!(position.beginning.len(), 256);
+        let rest = |index: &Names<usize>| {
+            let mut found: Vec<usize> = Vec::new();
+            index.search(&"#".parse().unwrap(), Some(&position), |_, number| {
+                found.extend(number);
+                ControlFlow::Continue(())
+            });
+            found
+        };
+        assert_eq!(rest(&index), [3, 4]);
+        index.remove(&name("b", "2"));
+        assert_eq!((rest(&index), index.long.len()), (vec![1, 3, 4], 4));
+        index.insert(name("b", "2"), 2);
+        assert_eq!(rest(&index), [3, 4]);
     }
 
     #[test]

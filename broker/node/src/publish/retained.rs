@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use covey_core::retained::{Entry, MAX_WRITES, Message, Outcome, Write};
 use covey_core::shard::Publication;
-use covey_core::topic::{Filter, Name};
+use covey_core::topic::{Filter, Position};
 use covey_mqtt::budget::Budget;
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, NodeEpoch, NodeId};
@@ -48,8 +48,8 @@ pub(crate) struct Reading {
     not_from: Option<Box<str>>,
     /// Log index as of which messages are read; `None` before the first slice.
     as_of: Option<u64>,
-    /// Topic behind which the next slice begins.
-    after: Option<Name>,
+    /// Where the next slice begins; `None` before the first.
+    after: Option<Position>,
 }
 
 impl Reading {
@@ -60,7 +60,7 @@ impl Reading {
 
     /// Returns the reading that goes on behind the message with this topic.
     pub(crate) fn behind(self, topic: &str) -> Self {
-        Self { after: topic.parse().ok(), ..self }
+        Self { after: Some(Position::behind(topic.as_bytes())), ..self }
     }
 
     /// Returns a new reading for the same subscription.

@@ -163,12 +163,18 @@ impl NodeSession {
         let no_local = request.wanted.no_local;
         let mut rest = Some(Reading::new(request.filter.clone(), &self.local.client, no_local));
         while let Some(reading) = rest {
-            let (found, next) = tokio::select! {
+            let (mut found, next) = tokio::select! {
                 slice = self.context.retained.read(reading) => slice,
                 () = self.until_unwanted(request) => return,
             };
-            for found in found {
-                if !self.send_one_retained(&found, request).await {
+            // The client decides how long the slice waits. A body is read again when it is sent, and may be replaced until then.
+            for found in &mut found {
+                (found.body, found.publisher) = Default::default();
+            }
+            let mut topics = self.local.backlog.records();
+            topics.set(found.iter().map(|found| found.topic.len()).sum());
+            for found in &found {
+                if !self.send_one_retained(found, request).await {
                     return;
                 }
             }

@@ -116,6 +116,23 @@ async fn clients_that_read_nothing_make_a_node_hold_no_more_than_twice_its_budge
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_topics_of_retained_messages_that_wait_for_a_transient_client_are_charged() {
+    let cluster = TestCluster::formed(1).await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    for topic in ["a".into(), "b".into(), "c".repeat(60_000)] {
+        let retained = Message { retain: true, ..message(&topic, "x") };
+        assert_eq!(publisher.session.publish(retained, None).await, Published::NoMatchingSubscribers);
+    }
+    let request = ConnectRequest { receive_maximum: 1, ..request("slow", 0) };
+    let subscriber = cluster.sessions(0).connect(request).await.unwrap();
+    subscriber.session.subscribe(vec![filter("#")]).await;
+    until("the long topic is charged", || cluster.node(0).buffered_bytes() > 50_000).await;
+    subscriber.session.end(ENDED);
+    drop(subscriber.events);
+    until("the memory is released", || cluster.node(0).buffered_bytes() == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_durable_session_is_refused_above_the_quota_of_its_user_and_on_a_nearly_full_volume() {
     let mut cluster = TestCluster::configured(1, |config| config.sessions.max_per_user = 16).await;
     cluster.form().await;
