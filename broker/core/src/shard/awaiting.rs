@@ -1,8 +1,10 @@
 //! Subscriptions of a session that await their retained messages, and the notes about their progress.
 //!
 //! A note has a topic, so it can have 65,535 bytes. Notes are bounded for each session and for the shard. Without a note of a live copy, an
-//! older retained message could follow that copy, but only until the leader has applied the newer write. Without its position, a
-//! subscription gets some of its retained messages again after a change of the connection or the leader.
+//! older retained message that the leader is just reading could follow that copy. Without its position, a subscription gets some of its
+//! retained messages again after a change of the connection or the leader.
+//!
+//! The first is worse. So positions leave half of the room to live copies, and only connected sessions keep live copies.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +16,10 @@ use crate::live_copies::LiveIndexes;
 use crate::subscriptions::Options;
 use crate::topic::{Name, SplitName};
 
-/// Most bytes of the notes of a session.
+/// Most bytes of the live copies of a session, and of its positions.
 const SESSION_BYTES: usize = 1 << 20;
-/// Bytes of notes for which a session has room also when the shard has none.
-const GUARANTEED_BYTES: usize = 1 << 10;
+/// Bytes of live copies for which a session has room also when the shard has none.
+const GUARANTEED_BYTES: usize = 4 << 10;
 /// The notes of a shard may take this part of its limit of subscriptions, in addition to it.
 const PART_OF_LIMIT: u64 = 4;
 
@@ -29,6 +31,9 @@ pub(super) struct Awaiting {
     /// Bytes that the notes are charged.
     #[serde(skip)]
     bytes: usize,
+    /// The part of them that is for positions.
+    #[serde(skip)]
+    position_bytes: usize,
 }
 
 /// Progress of the retained messages for one subscription.
@@ -46,13 +51,18 @@ pub(super) type StoredSubscription = (Options, Option<(LiveIndexes, Option<Box<s
 
 impl Awaited {
     fn bytes(&self) -> usize {
-        self.live.bytes() + self.after.as_deref().map_or(0, str::len)
+        self.live.bytes() + self.position_bytes()
+    }
+
+    fn position_bytes(&self) -> usize {
+        self.after.as_deref().map_or(0, str::len)
     }
 }
 
 impl From<BTreeMap<Box<str>, Awaited>> for Awaiting {
     fn from(filters: BTreeMap<Box<str>, Awaited>) -> Self {
-        Self { bytes: filters.values().map(Awaited::bytes).sum(), filters }
+        let sum = |bytes: fn(&Awaited) -> usize| filters.values().map(bytes).sum();
+        Self { bytes: sum(Awaited::bytes), position_bytes: sum(Awaited::position_bytes), filters }
     }
 }
 
@@ -84,45 +94,61 @@ impl Awaiting {
     }
 
     pub(super) fn insert(&mut self, filter: Box<str>, awaited: Awaited) {
+        self.remove(&filter);
         self.bytes += awaited.bytes();
-        self.bytes -= self.filters.insert(filter, awaited).map_or(0, |former| former.bytes());
+        self.position_bytes += awaited.position_bytes();
+        self.filters.insert(filter, awaited);
     }
 
     pub(super) fn remove(&mut self, filter: &str) {
-        self.bytes -= self.filters.remove(filter).map_or(0, |former| former.bytes());
+        let Some(former) = self.filters.remove(filter) else { return };
+        self.bytes -= former.bytes();
+        self.position_bytes -= former.position_bytes();
     }
 
-    /// Sets the position of a filter. If all notes would then have more than `limit` bytes, it keeps the former one.
-    pub(super) fn set_position(&mut self, filter: &str, topic: &str, limit: usize) {
+    /// Sets the position of a filter. If that takes more than `room` further bytes, it keeps the former one.
+    fn set_position(&mut self, filter: &str, topic: &str, room: usize) {
         let Some(awaited) = self.filters.get_mut(filter) else { return };
-        let bytes = self.bytes - awaited.after.as_deref().map_or(0, str::len) + topic.len();
-        if bytes <= limit {
-            (awaited.after, self.bytes) = (Some(topic.into()), bytes);
+        let former = awaited.position_bytes();
+        if topic.len().saturating_sub(former) <= room {
+            awaited.after = Some(topic.into());
+            self.bytes = self.bytes - former + topic.len();
+            self.position_bytes = self.position_bytes - former + topic.len();
         }
     }
 
-    /// Notes a live copy for each filter that matches, and calls `changed` with it. The oldest copies of a filter go when the notes
-    /// exceed `limit`. Without `counts_positions`, as below format level 7, the limit is for live copies alone.
+    /// Forgets all live copies, and calls `changed` with each filter that had some.
+    fn forget_live_copies(&mut self, mut changed: impl FnMut(&str)) {
+        if self.bytes == self.position_bytes {
+            return;
+        }
+        for (filter, awaited) in self.filters.iter_mut().filter(|(_, awaited)| awaited.live.len() > 0) {
+            awaited.live = LiveIndexes::default();
+            changed(filter);
+        }
+        self.bytes = self.position_bytes;
+    }
+
+    /// Notes a live copy for each filter that matches, and calls `changed` with it. The oldest copies of a filter go when all live copies
+    /// exceed `limit` bytes. With `skips_large`, as from format level 7 on, a copy that cannot stay is not noted.
     fn note_live_copy(
         &mut self,
         name: &Name,
         index: u64,
         limit: usize,
-        counts_positions: bool,
+        skips_large: bool,
         mut changed: impl FnMut(&str),
     ) {
-        let live_bytes = || self.filters.values().map(|awaited| awaited.live.bytes()).sum::<usize>();
-        let uncounted = if counts_positions { 0 } else { self.bytes - live_bytes() };
         let (split, topic) = (SplitName::new(name), name.as_str());
         for (filter, Awaited { live, .. }) in &mut self.filters {
-            let others = self.bytes - uncounted - live.bytes();
+            let others = self.bytes - self.position_bytes - live.bytes();
             // It would be copied and removed again, for each of thousands of filters.
-            let is_too_large = counts_positions && others + topic.len() > limit;
+            let is_too_large = skips_large && others + topic.len() > limit;
             if !is_too_large && split.is_matched_by(filter.as_bytes()) && live.note(topic, index) {
                 if others + live.bytes() > limit {
                     live.shrink_to(limit.saturating_sub(others) / 2);
                 }
-                self.bytes = uncounted + others + live.bytes();
+                self.bytes = self.position_bytes + others + live.bytes();
                 changed(filter);
             }
         }
@@ -138,28 +164,52 @@ impl ShardState {
         self.note_bytes += session.awaiting.bytes;
     }
 
-    /// Returns the most bytes that the notes of a session may have now; `None` below format level 7.
-    pub(super) fn note_limit(&self, id: SessionId) -> Option<usize> {
-        let own = self.sessions.get(&id).filter(|_| self.has_bounded_filters())?.awaiting.bytes;
-        let all = self.subscription_limit.and_then(|limit| usize::try_from(limit / PART_OF_LIMIT).ok());
-        let free = all.unwrap_or(usize::MAX).saturating_sub(self.note_bytes);
-        Some(own.saturating_add(free).clamp(GUARANTEED_BYTES, SESSION_BYTES))
+    /// Returns the most bytes of the notes of the shard.
+    fn note_limit(&self) -> usize {
+        let limit = self.subscription_limit.and_then(|limit| usize::try_from(limit / PART_OF_LIMIT).ok());
+        limit.unwrap_or(usize::MAX)
+    }
+
+    /// Notes the topic of the last retained message that a subscription has got, if there is room for it.
+    pub(super) fn note_position(&mut self, id: SessionId, filter: &str, topic: &str) {
+        let (is_bounded, free) = (self.has_bounded_filters(), (self.note_limit() / 2).saturating_sub(self.note_bytes));
+        self.change_awaiting(id, |awaiting| {
+            let room = SESSION_BYTES.saturating_sub(awaiting.position_bytes).min(free);
+            awaiting.set_position(filter, topic, if is_bounded { room } else { usize::MAX });
+        });
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
     pub(super) fn note_live_copy(&mut self, id: SessionId, name: &Name, index: u64) {
         // Without a holder no retained messages are read for the session; what is read after the next claim is not
         // older than this message.
-        if self.sessions.get(&id).is_none_or(|session| session.profile.holder.is_none() || session.awaiting.is_empty())
-        {
-            return;
+        let Some(session) = self.sessions.get(&id).filter(|session| session.profile.holder.is_some()) else { return };
+        let is_bounded = self.has_bounded_filters();
+        let limit = if is_bounded {
+            let own = session.awaiting.bytes - session.awaiting.position_bytes;
+            let free = self.note_limit().saturating_sub(self.note_bytes);
+            own.saturating_add(free).clamp(GUARANTEED_BYTES, SESSION_BYTES)
+        } else if self.has_bounded_entries() {
+            SESSION_BYTES
+        } else {
+            usize::MAX
+        };
+        if !session.awaiting.is_empty() {
+            self.change_notes(id, |awaiting, changed| awaiting.note_live_copy(name, index, limit, is_bounded, changed));
         }
-        let earlier_limit = if self.has_bounded_entries() { SESSION_BYTES } else { usize::MAX };
-        let (limit, mut changed) = (self.note_limit(id), Vec::new());
-        self.change_awaiting(id, |awaiting| {
-            let note = |filter: &str| changed.push((id, filter.into()));
-            awaiting.note_live_copy(name, index, limit.unwrap_or(earlier_limit), limit.is_some(), note);
-        });
+    }
+
+    /// Forgets the live copies of a session that has lost its holder. What is read after the next claim is not older than they are.
+    pub(super) fn forget_live_copies(&mut self, id: SessionId) {
+        if self.has_bounded_filters() {
+            self.change_notes(id, |awaiting, changed| awaiting.forget_live_copies(changed));
+        }
+    }
+
+    /// Makes a change that names the filters whose rows must be written.
+    fn change_notes(&mut self, id: SessionId, change: impl FnOnce(&mut Awaiting, &mut dyn FnMut(&str))) {
+        let mut changed = Vec::new();
+        self.change_awaiting(id, |awaiting| change(awaiting, &mut |filter| changed.push((id, filter.into()))));
         self.dirty.subscriptions.extend(changed);
     }
 }

@@ -187,11 +187,11 @@ impl ShardState {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
         let Some(options) = session.profile.subscriptions.get(filter).copied() else { return Outcome::Known(false) };
         let Some(awaited) = session.awaiting.get(filter) else { return Outcome::Known(false) };
-        let (live, limit) = (awaited.live.clone(), self.note_limit(id).unwrap_or(usize::MAX));
+        let live = awaited.live.clone();
         if last {
             self.change_awaiting(id, |awaiting| awaiting.remove(filter));
         } else if let Some(message) = messages.last().filter(|_| keeps_position) {
-            self.change_awaiting(id, |awaiting| awaiting.set_position(filter, &message.topic, limit));
+            self.note_position(id, filter, &message.topic);
         }
         self.dirty.subscriptions.insert((id, filter.into()));
         let mut missed = 0;

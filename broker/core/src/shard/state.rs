@@ -213,6 +213,7 @@ impl ShardState {
     /// without delay is queued at once, even if another connection has claimed the session.
     pub(super) fn leave(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let now = self.header.time;
+        self.forget_live_copies(id);
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let profile = &mut session.profile;
         if let Some(holder) = profile.holder.take() {

@@ -1,6 +1,7 @@
 //! The filters that a connection has subscribed to, for the limits and for checks after a change of the rules.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, QoS};
@@ -13,32 +14,41 @@ const SHARED_MAX: usize = 64;
 /// Bytes of memory that a filter takes here besides its text.
 const FILTER_BYTES: usize = 96;
 
-/// Filters with the QoS that was requested on this connection; QoS 0 for filters of a resumed session.
+/// What is known of a filter.
+#[derive(Debug)]
+struct Requested {
+    /// QoS that was requested on this connection; QoS 0 for a filter of a resumed session.
+    qos: QoS,
+    /// Whether the last answer of the session was a refusal.
+    is_refused: bool,
+}
+
+/// The filters of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Filters {
-    requested: HashMap<MqttStr, QoS>,
+    requested: HashMap<MqttStr, Requested>,
     /// Number of shared subscriptions among them.
     shared: usize,
     /// Bytes of the filters.
     bytes: usize,
-    /// Sum of [`memory`] of the filters that the session has refused, with repetitions and with those that were removed since.
-    refused: usize,
-}
-
-/// Returns the bytes of memory that a recorded filter takes.
-pub(super) fn memory(filter: &MqttStr) -> usize {
-    FILTER_BYTES + filter.len()
+    /// Bytes of memory of those that are refused.
+    refused_bytes: usize,
 }
 
 impl Filters {
-    /// Notes that the session has refused filters with this [`memory`]. They stay recorded, and no limit of subscriptions counts them.
-    pub(super) fn note_refused(&mut self, bytes: usize) {
-        self.refused = self.refused.saturating_add(bytes);
+    /// Notes the answer of the session. A refused filter stays recorded, and no limit of subscriptions counts it.
+    pub(super) fn note_answer(&mut self, filter: &MqttStr, is_refused: bool) {
+        let Some(requested) = self.requested.get_mut(filter.as_str()) else { return };
+        match (std::mem::replace(&mut requested.is_refused, is_refused), is_refused) {
+            (false, true) => self.refused_bytes += FILTER_BYTES + filter.len(),
+            (true, false) => self.refused_bytes -= FILTER_BYTES + filter.len(),
+            _ => {}
+        }
     }
 
-    /// Returns an upper bound of the memory that refused filters take, in bytes.
+    /// Returns the bytes of memory that refused filters take.
     pub(super) fn refused_bytes(&self) -> usize {
-        self.refused.min(self.bytes + FILTER_BYTES * self.requested.len())
+        self.refused_bytes
     }
 
     /// Returns whether the filter is known, or may be added to at most `count` filters.
@@ -50,30 +60,35 @@ impl Filters {
     }
 
     pub(super) fn insert(&mut self, filter: MqttStr, qos: QoS) {
-        let (length, shared) = (filter.len(), usize::from(is_shared(&filter)));
-        if self.requested.insert(filter, qos).is_none() {
-            self.bytes += length;
-            self.shared += shared;
+        match self.requested.entry(filter) {
+            Entry::Occupied(known) => known.into_mut().qos = qos,
+            Entry::Vacant(new) => {
+                self.bytes += new.key().len();
+                self.shared += usize::from(is_shared(new.key()));
+                new.insert(Requested { qos, is_refused: false });
+            }
         }
     }
 
     pub(super) fn remove(&mut self, filter: &MqttStr) {
-        if self.requested.remove(filter.as_str()).is_some() {
+        if let Some(requested) = self.requested.remove(filter.as_str()) {
             self.bytes -= filter.len();
             self.shared -= usize::from(is_shared(filter));
+            self.refused_bytes -= if requested.is_refused { FILTER_BYTES + filter.len() } else { 0 };
         }
     }
 
     pub(super) fn to_vec(&self) -> Vec<(MqttStr, QoS)> {
-        self.requested.iter().map(|(filter, qos)| (filter.clone(), *qos)).collect()
+        self.requested.iter().map(|(filter, requested)| (filter.clone(), requested.qos)).collect()
     }
 
     /// Removes and returns the filters that are not allowed.
     pub(super) fn revoke(&mut self, is_allowed: impl Fn(&MqttStr, QoS) -> bool) -> Vec<MqttStr> {
-        let revoked = self.requested.extract_if(|filter, qos| !is_allowed(filter, *qos));
-        let revoked: Vec<MqttStr> = revoked.map(|(filter, _)| filter).collect();
-        self.bytes -= revoked.iter().map(MqttStr::len).sum::<usize>();
-        self.shared -= revoked.iter().filter(|filter| is_shared(filter)).count();
+        let revoked = self.requested.iter().filter(|(filter, requested)| !is_allowed(filter, requested.qos));
+        let revoked: Vec<MqttStr> = revoked.map(|(filter, _)| filter.clone()).collect();
+        for filter in &revoked {
+            self.remove(filter);
+        }
         revoked
     }
 }
@@ -100,6 +115,21 @@ mod tests {
         assert!(filters.has_room_for(&share(SHARED_MAX), 1000));
         filters.revoke(|_, _| false);
         assert_eq!(filters.shared, 0);
+    }
+
+    #[test]
+    fn a_filter_counts_as_refused_once_and_until_it_is_granted_or_removed() {
+        let (mut filters, texts) = (Filters::default(), ["a", "b", "c"].map(|last| text(4, last)));
+        for filter in texts.iter().chain(&texts) {
+            filters.insert(filter.clone(), QoS::AtMostOnce);
+            filters.note_answer(filter, true);
+        }
+        assert_eq!(filters.refused_bytes(), 3 * (FILTER_BYTES + 4));
+        filters.note_answer(&texts[0], false);
+        filters.remove(&texts[1]);
+        filters.note_answer(&texts[1], true);
+        filters.revoke(|filter, _| *filter != texts[2]);
+        assert_eq!(filters.refused_bytes(), 0);
     }
 
     #[test]

@@ -64,8 +64,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 };
                 return self.push_explained(packet, Some(denied));
             }
-            Reply::SubAck { packet_id, reasons, denied, refused_bytes } => {
-                self.filters.note_refused(refused_bytes);
+            Reply::SubAck { packet_id, reasons, denied, answers } => {
+                for (filter, code) in answers {
+                    self.filters.note_answer(&filter, code.is_error());
+                }
                 self.packet_ids.free(packet_id);
                 let packet = |properties| Packet::SubAck(SubAck { packet_id, properties, reasons: reasons.clone() });
                 return self.push_explained(packet, denied);

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::task::{Context, Poll};
 
-use covey_codec::{PacketId, QoS, ReasonCode};
+use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
@@ -27,8 +27,8 @@ pub(super) enum Reply {
         reasons: Vec<ReasonCode>,
         /// Reason of the first filter that the rules deny.
         denied: Option<Denied>,
-        /// Bytes of memory of the filters that the session has refused.
-        refused_bytes: usize,
+        /// The filters that reached the session, each with its answer.
+        answers: Vec<(MqttStr, ReasonCode)>,
     },
     /// PUBACK or PUBREC for a PUBLISH that the rules deny.
     Denied(PacketId, QoS, Denied),

@@ -7,7 +7,6 @@ use covey_contract::access::OnDenial;
 use futures::FutureExt;
 
 use super::close::{Closed, Ending};
-use super::filters;
 use super::guard::{Denied, Guard, Principal};
 use super::open::Connection;
 use super::replies::{Order, Reply};
@@ -37,15 +36,15 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
         }
         if admitted.is_empty() {
-            let reply = Reply::SubAck { packet_id, reasons: merge(refused, Vec::new()), denied: why, refused_bytes: 0 };
+            let reply =
+                Reply::SubAck { packet_id, reasons: merge(refused, Vec::new()), denied: why, answers: Vec::new() };
             self.replies.push(Order::Subscription, size, std::future::ready(reply));
             return Ok(());
         }
-        let sizes: Vec<usize> = admitted.iter().map(|admitted| filters::memory(&admitted.filter)).collect();
+        let filters: Vec<MqttStr> = admitted.iter().map(|admitted| admitted.filter.clone()).collect();
         let reply = self.session.subscribe(admitted).map(move |granted| {
-            let refused_bytes =
-                sizes.iter().zip(&granted).filter(|(_, code)| code.is_error()).map(|(size, _)| size).sum();
-            Reply::SubAck { packet_id, reasons: merge(refused, granted), denied: why, refused_bytes }
+            let answers = filters.into_iter().zip(granted.iter().copied()).collect();
+            Reply::SubAck { packet_id, reasons: merge(refused, granted), denied: why, answers }
         });
         self.replies.push(Order::Subscription, size, reply);
         Ok(())

@@ -168,6 +168,23 @@ fn the_notes_about_retained_messages_are_bounded_for_the_whole_shard() {
 }
 
 #[test]
+fn offline_sessions_leave_room_for_the_live_copies_of_connected_ones() {
+    let mut shard = with_limit(BOUNDED_FILTERS);
+    note_long_topics(&mut shard);
+    for client in (0..20).map(|number| Box::<str>::from(number.to_string())) {
+        let owner = shard.state.session_of(&client).unwrap().1.profile.owner;
+        shard.apply(Operation::End(End { client, owner, expiry: None, drop_will: true }));
+    }
+    assert_eq!(view(&shard.state), view(&ShardState::restore(shard.rows.clone()).unwrap()));
+    let owner = shard.claim("c", 60, 99).owner;
+    shard.subscribe("c", owner, "t/#", QoS::AtLeastOnce);
+    for number in [6, 7] {
+        shard.apply(Operation::Enqueue(Enqueue { sender: sender(9, number), publication: retained(number, 60_000) }));
+    }
+    assert_eq!(shard.state.session_of("c").unwrap().1.live_copies(), 2);
+}
+
+#[test]
 fn the_members_of_a_share_count_as_subscriptions() {
     let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
     let (client, owner) = (|number: u32| Box::<str>::from(format!("{number:0896}")), OwnerEpoch::FIRST);
