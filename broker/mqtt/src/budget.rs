@@ -154,7 +154,19 @@ struct Waiting {
 pub struct Room {
     backlog: Backlog,
     bytes: usize,
+    /// Bytes that the node is charged.
+    charged: usize,
     is_qos0: bool,
+}
+
+impl Room {
+    /// Charges the node for further bytes of the message that are not shared with its other receivers.
+    pub fn charge_copy(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.backlog.0.node.add(bytes);
+            self.charged += bytes;
+        }
+    }
 }
 
 /// What the broker keeps about a connection besides messages, such as its topic aliases. It counts in the node's budget and in the
@@ -225,19 +237,20 @@ impl Backlog {
     }
 
     fn take(&self, bytes: usize, is_qos0: bool) -> Room {
-        self.0.node.add(bytes.min(UNSHARED_BYTES));
+        let charged = bytes.min(UNSHARED_BYTES);
+        self.0.node.add(charged);
         self.0.bytes.fetch_add(bytes, Relaxed);
         if is_qos0 {
             self.0.qos0_bytes.fetch_add(bytes, Relaxed);
         }
-        Room { backlog: self.clone(), bytes, is_qos0 }
+        Room { backlog: self.clone(), bytes, charged, is_qos0 }
     }
 }
 
 impl Drop for Room {
     fn drop(&mut self) {
         let waiting = &self.backlog.0;
-        waiting.node.release(self.bytes.min(UNSHARED_BYTES));
+        waiting.node.release(self.charged);
         waiting.bytes.fetch_sub(self.bytes, Relaxed);
         if self.is_qos0 {
             waiting.qos0_bytes.fetch_sub(self.bytes, Relaxed);

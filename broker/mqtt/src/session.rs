@@ -18,6 +18,10 @@ use tokio::time::Instant;
 
 use crate::budget::{Backlog, Room};
 
+/// Bytes that each filter of an unanswered SUBSCRIBE or UNSUBSCRIBE is charged besides its text, once by the connection and once by a
+/// durable session. Several lists have it on its way into the log.
+pub const REQUESTED_FILTER_BYTES: usize = 128;
+
 /// Request of an authenticated client to open its session.
 #[derive(Debug, Clone)]
 pub struct ConnectRequest {

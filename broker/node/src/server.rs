@@ -150,10 +150,11 @@ async fn serve_shard(network: Arc<Network>, mut frames: Streaming<Frame>, replie
     let Some(leader) = network.link_to_leader(*shard, replies) else { return };
     let (mut next, qos0_window) = (Some(attach), window::window());
     while let Some(mut frame) = next.take() {
-        if let ToShard::Qos0 { body, .. } = &mut frame {
+        if let ToShard::Qos0 { body, topic, publisher, .. } = &mut frame {
             // The stream is not read while the leader lags, and the other node drops what it cannot send.
             qos0_window.relieved().await;
-            *body = window::charge_qos0(&qos0_window, std::mem::take(body), 1);
+            let frames = window::frames_to_shard(topic, publisher.as_deref());
+            *body = window::charge_qos0(&qos0_window, std::mem::take(body), frames);
         }
         if !leader.send(frame) {
             return;

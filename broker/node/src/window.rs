@@ -28,12 +28,17 @@ pub(crate) fn window() -> Budget {
 
 /// Returns the bytes that a message is charged in a window.
 pub(crate) fn size(message: &Publication) -> usize {
-    message.body.len() + message.topic.len() + FRAME_BYTES
+    message.body.len() + message.topic.len() + message.publisher.as_deref().map_or(0, str::len) + FRAME_BYTES
 }
 
-/// Returns what a frame with these subscription identifiers is charged, in multiples of a plain frame.
-pub(crate) fn frames_for(identifiers: &[u32]) -> usize {
-    1 + size_of_val(identifiers) / FRAME_BYTES
+/// Returns what a frame is charged, in multiples of a plain frame. `bytes` are those of its own topic, client id and subscription identifiers.
+pub(crate) fn frames_for(bytes: usize) -> usize {
+    1 + bytes / FRAME_BYTES
+}
+
+/// Returns [`frames_for`] a QoS 0 message on its way to a shard.
+pub(crate) fn frames_to_shard(topic: &str, publisher: Option<&str>) -> usize {
+    frames_for(topic.len() + publisher.map_or(0, str::len))
 }
 
 /// Returns the body for this many frames of a QoS 0 message. It counts in the window until the last of them is dropped.

@@ -7,6 +7,9 @@ use super::session::{SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
 
+/// Packet ids of QoS 2 publishes that a session may reserve also when the shard has no room: the default Receive Maximum.
+const GUARANTEED_UNRELEASED: usize = 64;
+
 impl ShardState {
     /// Applies [`Operation::Acknowledge`](super::command::Operation::Acknowledge).
     pub(super) fn acknowledge(
@@ -77,17 +80,22 @@ impl ShardState {
 
     /// Applies [`Operation::BeginQos2`](super::command::Operation::BeginQos2).
     pub(super) fn begin_qos2(&mut self, client: &str, owner: OwnerEpoch, packet: u16) -> Outcome {
+        let has_room = self.has_room_for_unreleased();
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
         let receiving = &mut session.receiving;
+        let before = receiving.numbers.len();
         let number = if let Some(number) = receiving.numbers.get(&packet) {
             *number
+        } else if !has_room && before >= GUARANTEED_UNRELEASED {
+            return Outcome::Known(false);
         } else {
             receiving.last += 1;
             receiving.numbers.insert(packet, receiving.last);
             receiving.last
         };
         let floor = receiving.numbers.values().min().copied().unwrap_or(number);
-        let created_by = session.profile.created_by;
+        let (added, created_by) = (receiving.numbers.len() - before, session.profile.created_by);
+        self.unreleased += added;
         self.dirty.receiving.insert(id);
         Outcome::Qos2Begun { number, floor, created_by }
     }
@@ -96,6 +104,7 @@ impl ShardState {
     pub(super) fn release(&mut self, client: &str, owner: OwnerEpoch, packet: u16) -> Outcome {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
         let known = session.receiving.numbers.remove(&packet).is_some();
+        self.unreleased -= usize::from(known);
         self.dirty.receiving.insert(id);
         Outcome::Known(known)
     }

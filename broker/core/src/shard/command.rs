@@ -78,7 +78,8 @@ pub enum Operation {
     /// Reserves the packet id of a QoS 2 PUBLISH from the client, before the message is routed (MQTT-4.3.3).
     ///
     /// Sent by the holder's node, for durable sessions only. A packet id that is not released yet keeps its number, so
-    /// a resent PUBLISH is routed under the same [`Once`]. Outcomes: [`Outcome::Qos2Begun`] or `Stale`.
+    /// a resent PUBLISH is routed under the same [`Once`]. Outcomes: [`Outcome::Qos2Begun`], `Stale`, or
+    /// `Known(false)` if there is no room for a further packet id.
     BeginQos2 { client: Box<str>, owner: OwnerEpoch, packet: u16 },
     /// PUBREL from the client for its own QoS 2 PUBLISH: frees the packet id that `BeginQos2` reserved.
     ///

@@ -12,8 +12,11 @@ use crate::rows::{self, Rows};
 use crate::subscriptions::{route_bytes, subscription_bytes};
 use crate::topic::Filter;
 
-/// Format level from which a shard bounds the patterns of its filters, the members of its shares, and the notes about retained messages.
+/// Format level from which a shard bounds the patterns of its filters, the members of its shares, the notes about retained messages,
+/// and the packet ids of unreleased QoS 2 publishes.
 pub const BOUNDED_FILTERS: u32 = 7;
+/// Bytes of memory that the packet id of an unreleased QoS 2 publish is charged.
+const UNRELEASED_BYTES: u64 = 32;
 /// Bytes of memory that a slot is charged. In a long queue it takes a sixth of that, and alone in its chunk about as much.
 const SLOT_BYTES: u64 = 64;
 /// The same for a body, whatever its size. One with several references takes that, with the spare capacity of the table of bodies.
@@ -126,6 +129,13 @@ impl ShardState {
 
     fn has_room_for(&self, bytes: u64) -> bool {
         self.subscription_limit.is_none_or(|limit| self.subscription_bytes() + bytes <= limit)
+    }
+
+    /// Returns whether the packet ids of unreleased QoS 2 publishes take less than an eighth of the limit of subscriptions. They do not
+    /// count in that limit.
+    pub(super) fn has_room_for_unreleased(&self) -> bool {
+        let limit = self.subscription_limit.filter(|_| self.has_bounded_filters());
+        limit.is_none_or(|limit| self.unreleased as u64 * UNRELEASED_BYTES < limit / 8)
     }
 
     /// Returns whether the shard follows the rules of [`BOUNDED_FILTERS`].

@@ -153,6 +153,7 @@ impl ShardState {
             return Err(Unreadable { kind: 'u' });
         }
         state.note_bytes = state.sessions.values().map(|session| session.awaiting.bytes()).sum();
+        state.unreleased = state.sessions.values().map(|session| session.receiving.numbers.len()).sum();
         state.bodies.finish_restoring();
         state.find_abandoned();
         state.dirty = Dirty::default();

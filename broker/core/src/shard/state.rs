@@ -98,6 +98,8 @@ pub struct ShardState {
     pub(super) subscription_limit: Option<u64>,
     /// Bytes that the notes of subscriptions that await retained messages are charged.
     pub(super) note_bytes: usize,
+    /// Number of the packet ids that sessions have reserved for their QoS 2 publishes.
+    pub(super) unreleased: usize,
     /// Bytes that all slots are charged, those of discarded inboxes included.
     pub(super) slot_bytes: u64,
     /// Limits of the index of all queues; `None` before the first [`Operation::LimitQueues`].
@@ -278,6 +280,7 @@ impl ShardState {
     pub(super) fn remove_session(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.note_bytes -= session.awaiting.bytes();
+        self.unreleased -= session.receiving.numbers.len();
         self.clients.remove(&session.profile.client);
         self.clients.shrink_if_sparse();
         let user = &session.profile.principal;

@@ -12,7 +12,7 @@ use super::close::Ending;
 use super::guard::Guard;
 use super::open::Connection;
 use crate::budget::{ALLOWANCE, Backlog, Charge, Records};
-use crate::session::{Close, Sessions};
+use crate::session::{Close, REQUESTED_FILTER_BYTES, Sessions};
 
 /// Interval at which a connection that is paused or may be behind looks at the budget. Nothing wakes it when that changes.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -54,6 +54,19 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn waits_for_memory(&self) -> bool {
         self.memory.backlog.node().is_exceeded()
             && (self.input.needs_room() || (self.replies.bytes() > ALLOWANCE && self.input.reserved() == 0))
+    }
+
+    /// Returns the bytes that a SUBSCRIBE or UNSUBSCRIBE of `size` bytes is charged. A small packet is read without room, and can name
+    /// thousands of filters.
+    ///
+    /// # Errors
+    /// Ends the connection if that is more than [`ALLOWANCE`] while the budget is exhausted.
+    pub(super) fn admit_request(&self, size: usize, filters: usize) -> Result<usize, Ending> {
+        let bytes = size + filters * REQUESTED_FILTER_BYTES;
+        if bytes > ALLOWANCE && self.memory.backlog.node().is_exhausted() {
+            return Err(Close::MemoryLimit.into());
+        }
+        Ok(bytes)
     }
 
     /// Charges what the connection holds after a turn, and gives a large packet its room.

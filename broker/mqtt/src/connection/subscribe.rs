@@ -20,7 +20,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe, size: usize) -> Result<(), Ending> {
         let packet_id = subscribe.packet_id;
         self.packet_ids.request(packet_id)?;
-        let size = size + subscribe.subscriptions.len() * size_of::<Subscription>();
+        let size = self.admit_request(size, subscribe.subscriptions.len())?;
         let identifier = subscribe.properties.subscription_identifier;
         let (mut refused, mut why) = (Vec::with_capacity(subscribe.subscriptions.len()), None);
         let mut admitted = Vec::with_capacity(subscribe.subscriptions.len());
@@ -109,7 +109,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 "UNSUBSCRIBE has too many filters",
             ));
         }
-        let size = size + unsubscribe.filters.len() * size_of::<MqttStr>();
+        let size = self.admit_request(size, unsubscribe.filters.len())?;
         for filter in &unsubscribe.filters {
             self.filters.remove(filter);
         }

@@ -143,6 +143,12 @@ pub(crate) fn delivery_size(delivery: &covey_mqtt::session::Delivery) -> usize {
     size(&delivery.message) + size_of_val(delivery.subscription_identifiers.as_slice())
 }
 
+/// Returns the bytes of the lists of a delivery, of which each receiver has its own copy.
+pub(crate) fn copied_size(delivery: &covey_mqtt::session::Delivery) -> usize {
+    size_of_val(delivery.message.properties.user_properties.as_slice())
+        + size_of_val(delivery.subscription_identifiers.as_slice())
+}
+
 #[cfg(test)]
 mod tests {
     use covey_codec::packet::PublishProperties;

@@ -6,7 +6,7 @@ mod retained;
 mod route;
 mod will;
 
-pub(crate) use retained::{Job, Reading, RetainedMessages};
+pub(crate) use retained::{Job, Pace, Reading, RetainedMessages};
 pub(crate) use route::{PendingAck, Router, Unrouted};
 pub(crate) use will::WillPublisher;
 #[cfg(test)]

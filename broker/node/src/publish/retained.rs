@@ -11,6 +11,7 @@ use covey_core::topic::{Filter, Position};
 use covey_mqtt::budget::Budget;
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, NodeEpoch, NodeId};
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -45,17 +46,43 @@ pub(crate) struct Reading {
     /// Filter of the subscription.
     filter: Filter,
     /// Client whose own messages are left out, for No Local ([MQTT-3.8.3-3]); `None` without that option.
-    not_from: Option<Box<str>>,
+    not_from: Option<Arc<str>>,
+    /// Shared with the other readings of a shard's leader; `None` for a transient session, which has one slice at a time.
+    pace: Option<Arc<Pace>>,
     /// Log index as of which messages are read; `None` before the first slice.
     as_of: Option<u64>,
     /// Where the next slice begins; `None` before the first.
     after: Option<Position>,
 }
 
+/// Lets readings take slices no faster than their receiver gets rid of them.
+#[derive(Debug)]
+pub(crate) struct Pace {
+    /// The receiver charges the slices that it holds. No further one is read while this is exceeded.
+    pub(crate) window: Budget,
+    /// Locked by the reading that is next.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self { window: window::window(), turn: tokio::sync::Mutex::default() }
+    }
+}
+
+impl Pace {
+    /// Waits for the turn and for room in the window.
+    async fn admit(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        let turn = self.turn.lock().await;
+        self.window.relieved().await;
+        turn
+    }
+}
+
 impl Reading {
-    /// Returns the reading for a subscription of `client`.
-    pub(crate) fn new(filter: Filter, client: &str, no_local: bool) -> Self {
-        Self { filter, not_from: no_local.then(|| client.into()), as_of: None, after: None }
+    /// Returns the reading for a subscription. `not_from` is its client id if it has No Local.
+    pub(crate) fn new(filter: Filter, not_from: Option<Arc<str>>, pace: Option<Arc<Pace>>) -> Self {
+        Self { filter, not_from, pace, as_of: None, after: None }
     }
 
     /// Returns the reading that goes on behind the message with this topic.
@@ -155,9 +182,10 @@ impl RetainedMessages {
             Some(index) => index,
             None => self.read_index().await,
         };
-        let now = self.replica.time();
         let (found, after) = loop {
+            let admitted = OptionFuture::from(reading.pace.as_deref().map(Pace::admit)).await;
             let turn = self.turn.lock().await;
+            let now = self.replica.time();
             let slice = self.replica.state.read().slice(&reading.filter, reading.after.as_ref(), as_of, now);
             if !slice.0.is_empty() || slice.1.is_none() {
                 break slice;
@@ -165,11 +193,13 @@ impl RetainedMessages {
             // A filter that matches few of many topics leaves time for others.
             reading.after = slice.1;
             tokio::task::yield_now().await;
-            drop(turn);
+            drop((turn, admitted));
         };
-        let found = found.into_iter().map(|(name, message)| as_publication(name.as_str(), message));
-        let is_wanted = |message: &Publication| reading.not_from.is_none() || message.publisher != reading.not_from;
-        let found = found.filter(is_wanted).collect();
+        let (found, not_from) = (found.into_iter(), reading.not_from.as_deref());
+        let found = found.map(|(name, message)| as_publication(name.as_str(), message));
+        let found = found.filter(|message| not_from.is_none() || message.publisher.as_deref() != not_from);
+        // Only No Local needs the publisher, and its id can be much larger than the message.
+        let found = found.map(|message| Publication { publisher: None, ..message }).collect();
         (reading.as_of, reading.after) = (Some(as_of), after);
         let rest = reading.after.is_some().then_some(reading);
         (found, rest)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use covey_codec::{MqttStr, QoS};
 use covey_core::topic::Name;
-use covey_mqtt::budget::Backlog;
+use covey_mqtt::budget::{Backlog, Room};
 use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::{ConnectionId, NodeEpoch, OwnerEpoch};
 use parking_lot::Mutex;
@@ -99,11 +99,20 @@ impl LocalSession {
 
     /// Takes room in the backlog for a message that must not be dropped. Returns `false` if the connection is closed for it.
     fn admit(&self, delivery: &mut Delivery) -> bool {
-        delivery.room = self.backlog.admit(message::delivery_size(delivery));
+        self.take_room(delivery, Backlog::admit);
         if delivery.room.is_none() {
             self.close(Close::MemoryLimit);
         }
         delivery.room.is_some()
+    }
+
+    /// Gives a message its room in the backlog, if `admit` finds some.
+    fn take_room(&self, delivery: &mut Delivery, admit: impl FnOnce(&Backlog, usize) -> Option<Room>) {
+        let copied = message::copied_size(delivery);
+        delivery.room = admit(&self.backlog, message::delivery_size(delivery));
+        if let Some(room) = &mut delivery.room {
+            room.charge_copy(copied);
+        }
     }
 
     /// Sends events that must not be dropped. A connection without room for them is closed. Its session stays
@@ -119,7 +128,7 @@ impl LocalSession {
 
     /// Sends a QoS 0 message if there is room; returns whether there was.
     pub(super) fn send_qos0(&self, mut delivery: Box<Delivery>) -> bool {
-        delivery.room = self.backlog.admit_qos0(message::delivery_size(&delivery));
+        self.take_room(&mut delivery, Backlog::admit_qos0);
         delivery.room.is_some() && self.offer(Event::Deliver(delivery), RESERVED_SLOTS)
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use covey_core::shard::{End, Operation, Outcome, Publication};
-use covey_mqtt::session::{Close, Ended, Message, Published, Session, Subscription};
+use covey_mqtt::session::{Close, Ended, Message, Published, REQUESTED_FILTER_BYTES, Session, Subscription};
 use covey_supervise::caught;
 use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
@@ -189,7 +189,7 @@ impl Session for NodeSession {
         } else {
             self.subscribe_transient(&subscriptions)
         };
-        let bytes = subscriptions.iter().map(|wanted| size_of::<Subscription>() + wanted.filter.as_str().len()).sum();
+        let bytes = subscriptions.iter().map(|wanted| REQUESTED_FILTER_BYTES + wanted.filter.as_str().len()).sum();
         self.complete(bytes, async move {
             let mut codes = codes.await;
             // SUBACKs are sent in order, so this delays none. Shares are joined and left in the order of the packets.
@@ -210,7 +210,7 @@ impl Session for NodeSession {
         let filters: Vec<Box<str>> = filters.iter().map(|filter| filter.as_str().into()).collect();
         let existed =
             if let Some(existed) = here { ready(existed).boxed() } else { self.unsubscribe_durable(&filters) };
-        let bytes = filters.iter().map(|filter| size_of::<Box<str>>() + filter.len()).sum();
+        let bytes = filters.iter().map(|filter| REQUESTED_FILTER_BYTES + filter.len()).sum();
         self.complete(bytes, async move {
             let code = |existed| if existed { ReasonCode::Success } else { ReasonCode::NoSubscriptionExisted };
             let existed = existed.await;

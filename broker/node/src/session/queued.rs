@@ -197,11 +197,14 @@ impl NodeSession {
             match reservation {
                 None | Some(Reservation::New) => {}
                 Some(Reservation::Repeated) => return Some(Committed { publish: Err(Routed::Repeated), routed }),
-                Some(Reservation::Requested(answer)) => {
-                    // Otherwise the outcome is unknown or the session is lost.
-                    let Ok(Outcome::Qos2Begun { number, floor, created_by }) = answer.await else { return None };
-                    publication.once = Some(once(&local.client, created_by, number, floor));
-                }
+                Some(Reservation::Requested(answer)) => match answer.await.ok()? {
+                    Outcome::Qos2Begun { number, floor, created_by } => {
+                        publication.once = Some(once(&local.client, created_by, number, floor));
+                    }
+                    Outcome::Known(false) => return Some(Committed { publish: Err(Routed::Refused), routed }),
+                    // The session is lost.
+                    _ => return None,
+                },
             }
             if message.retain {
                 let stored = stored.take().unwrap_or_else(|| store(&publication));

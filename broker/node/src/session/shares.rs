@@ -193,11 +193,18 @@ impl NodeSession {
     /// Joins the shares among the subscriptions that the session has admitted, and sets their codes for the SUBACK.
     pub(super) async fn join_shares(&self, wanted: &[Subscription], codes: &mut [ReasonCode]) {
         let admitted = wanted.iter().zip(codes).filter(|(wanted, code)| is_shared(&wanted.filter) && !code.is_error());
-        let joins: Vec<_> = admitted.map(|(wanted, code)| async { *code = self.join(wanted).await }).collect();
-        if !joins.is_empty() {
-            join_all(joins).await;
-            self.context.open_shares(&self.local);
+        let admitted: Vec<_> = admitted.collect();
+        // A packet can repeat a share thousands of times. It is joined once, with the options that would replace the others.
+        let last: BTreeMap<&str, _> = admitted.iter().map(|(wanted, _)| (wanted.filter.as_str(), *wanted)).collect();
+        if last.is_empty() {
+            return;
         }
+        let joins = last.into_iter().map(|(share, wanted)| async move { (share, self.join(wanted).await) });
+        let joined: BTreeMap<&str, ReasonCode> = join_all(joins.collect::<Vec<_>>()).await.into_iter().collect();
+        for (wanted, code) in admitted {
+            *code = joined.get(wanted.filter.as_str()).copied().filter(|code| code.is_error()).unwrap_or(*code);
+        }
+        self.context.open_shares(&self.local);
     }
 
     /// Makes the session a member of a share. Pending forever if the epoch ended.

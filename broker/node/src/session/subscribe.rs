@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, QoS, ReasonCode};
 use covey_core::shard::{self, FILTERS_PER_OPERATION, Operation, Outcome, Publication, Subscribed, WantRetained};
@@ -160,8 +161,8 @@ impl NodeSession {
 
     /// Sends the retained messages for one SUBSCRIBE.
     async fn send_requested(&self, request: &Request) {
-        let no_local = request.wanted.no_local;
-        let mut rest = Some(Reading::new(request.filter.clone(), &self.local.client, no_local));
+        let not_from = request.wanted.no_local.then(|| (*self.local.client).into());
+        let mut rest = Some(Reading::new(request.filter.clone(), not_from, None));
         while let Some(reading) = rest {
             let (mut found, next) = tokio::select! {
                 slice = self.context.retained.read(reading) => slice,
@@ -169,7 +170,7 @@ impl NodeSession {
             };
             // The client decides how long the slice waits. A body is read again when it is sent, and may be replaced until then.
             for found in &mut found {
-                (found.body, found.publisher) = Default::default();
+                found.body = Bytes::new();
             }
             let mut topics = self.local.backlog.records();
             topics.set(found.iter().map(|found| found.topic.len()).sum());

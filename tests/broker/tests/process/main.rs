@@ -3,6 +3,7 @@
 mod access;
 mod access_files;
 mod alerts;
+mod amplification;
 mod bench;
 mod budget;
 mod by_hand;

@@ -202,3 +202,28 @@ fn the_members_of_a_share_count_as_subscriptions() {
     shard.apply(Operation::Leave { share: "$share/g/a".into(), client: client(0), owner });
     assert!(joins(&mut shard, 2000));
 }
+
+#[test]
+fn unreleased_packet_ids_are_bounded_for_the_whole_shard_and_each_session_has_some() {
+    let begins = |shard: &mut Shard, client: &str, packet| {
+        let owner = shard.state.session_of(client).unwrap().1.profile.owner;
+        shard.apply(Operation::BeginQos2 { client: client.into(), owner, packet }) != Outcome::Known(false)
+    };
+    let fill = |shard: &mut Shard, client, connection| {
+        shard.claim(client, 60, connection);
+        (1..=200).filter(|packet| begins(shard, client, *packet)).count()
+    };
+    let [mut earlier, mut shard] = [BOUNDED_FILTERS - 1, BOUNDED_FILTERS].map(|level| {
+        let mut shard = with_limit(level);
+        shard.apply(Operation::LimitSubscriptions { bytes: 100 * 32 * 8 });
+        shard
+    });
+    assert_eq!(fill(&mut earlier, "a", 1), 200, "as earlier versions do");
+    assert_eq!(fill(&mut shard, "a", 1), 100);
+    shard.state = ShardState::restore(shard.rows.clone()).unwrap();
+    assert_eq!(fill(&mut shard, "b", 2), 64);
+    assert!(begins(&mut shard, "a", 100), "a publish may be repeated");
+    let owner = shard.state.session_of("a").unwrap().1.profile.owner;
+    shard.apply(Operation::End(End { client: "a".into(), owner, expiry: Some(0), drop_will: true }));
+    assert_eq!(fill(&mut shard, "b", 3), 100);
+}

@@ -213,12 +213,9 @@ impl Session for FakeSession {
     }
 
     fn subscribe(&self, subscriptions: Vec<Subscription>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
-        let granted = |wanted: &Subscription| {
-            if wanted.filter.starts_with("no-room") {
-                ReasonCode::QuotaExceeded
-            } else {
-                ReasonCode::try_from(u8::from(wanted.qos)).unwrap()
-            }
+        let granted = |wanted: &Subscription| match wanted.filter.split_once('/') {
+            Some(("no-room", _)) => ReasonCode::QuotaExceeded,
+            _ => ReasonCode::try_from(u8::from(wanted.qos)).unwrap(),
         };
         let grants = subscriptions.iter().map(granted).collect();
         self.0.answer(Call::Subscribe(subscriptions), grants)

@@ -208,3 +208,14 @@ async fn filters_that_the_session_has_refused_are_charged() {
     assert_eq!(client.suback().await.reasons, [ReasonCode::QuotaExceeded]);
     expect_charged(&bench, client, 50_000).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_small_packet_with_many_filters_ends_its_connection_while_the_budget_is_exhausted() {
+    let bench = bench();
+    let mut client = bench.connect(V5).await;
+    let _others = others(&bench, 2);
+    client.send(subscribe(1, &[("a", QoS::AtMostOnce); 100])).await;
+    client.suback().await;
+    client.send(subscribe(2, &[("a", QoS::AtMostOnce); 200])).await;
+    client.expect_end(ReasonCode::QuotaExceeded).await;
+}

@@ -200,7 +200,8 @@ impl ShardClient {
     /// # Errors
     /// Returns why it was dropped.
     pub(crate) fn send_qos0(&self, message: &Publication) -> Result<(), Dropped> {
-        let body = window::admit_qos0(&self.qos0_window, with_retained_index(message), 1)?;
+        let frames = window::frames_to_shard(&message.topic, message.publisher.as_deref());
+        let body = window::admit_qos0(&self.qos0_window, with_retained_index(message), frames)?;
         let mut state = self.state.lock();
         state.send(|| ToShard::qos0(message, body, Qos0Receivers::All));
         state.link.as_ref().map(drop).ok_or(Dropped::Unreachable)

@@ -7,12 +7,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use covey_core::shard::{Operation, ShareId};
+use covey_mqtt::budget::Budget;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::Instant;
 
 use super::batch::Waiter;
 use super::{Leader, Term};
+use crate::window::window;
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_mins(1);
@@ -32,11 +34,18 @@ pub(super) struct Audit {
     next: Instant,
     /// Questions in progress; each resolves to the member if its session has no subscription any more.
     questions: FuturesUnordered<BoxFuture<'static, Option<Doubtful>>>,
+    /// Counts their texts. That of a share can have 65,535 bytes.
+    window: Budget,
 }
 
 impl Audit {
     pub(super) fn new() -> Self {
-        Self { queue: VecDeque::new(), next: Instant::now() + FIRST, questions: FuturesUnordered::new() }
+        Self {
+            queue: VecDeque::new(),
+            next: Instant::now() + FIRST,
+            questions: FuturesUnordered::new(),
+            window: window(),
+        }
     }
 
     /// Returns the answer to a question; `None` if there is none in progress.
@@ -59,12 +68,14 @@ impl Leader {
             audit.queue = doubtful.map(|(id, (client, member))| (id, client.clone(), member.joined)).collect();
         }
         for _ in audit.questions.len()..QUESTIONS {
-            let Some((id, client, joined)) = audit.queue.pop_front() else { return };
+            let Some((id, client, joined)) = audit.queue.pop_front_if(|_| !audit.window.is_exceeded()) else { return };
             let Some(share) = state.share(id) else { continue };
             let answer = self.context.has_subscription(client.clone(), share.text().into());
-            audit
-                .questions
-                .push(Box::pin(async move { (answer.await == Some(false)).then_some((id, client, joined)) }));
+            let charge = audit.window.charge(client.len() + share.text().len());
+            audit.questions.push(Box::pin(async move {
+                let _charge = charge;
+                (answer.await == Some(false)).then_some((id, client, joined))
+            }));
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Batches of a shard's operations: many share one log entry, entries are pipelined, outcomes come in order.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use covey_core::shard::{ENTRY_WORK, Entry, Operation, Outcome, QueueLimits, ShardState};
+use covey_mqtt::budget::Charge;
 use covey_raft::Pipeline;
 use covey_types::OwnerEpoch;
 use futures::future::BoxFuture;
@@ -36,11 +38,11 @@ pub(super) enum Waiter {
     /// A SUBSCRIBE or UNSUBSCRIBE, whose outcome is sent when the routes of `filters` are confirmed.
     Subscribe { link: LinkId, id: u64, client: Box<str>, owner: OwnerEpoch, filters: Vec<Box<str>> },
     /// A claim with a will, whose outcome is sent when the earlier wills of that topic are routed.
-    Claim { link: LinkId, id: u64, will_topic: Box<str> },
+    Claim { link: LinkId, id: u64, client: Box<str>, will_topic: Box<str> },
     /// A claim for which there is no room.
     Refused { link: LinkId, id: u64 },
-    /// A slice of retained messages: its reading, and the room that it takes.
-    Retained(Box<Rest>, Size),
+    /// A slice of retained messages: its reading, the room that it takes in the inbox, and that in the window of the readings.
+    Retained(Box<Rest>, Size, #[expect(dead_code, reason = "it counts until it is dropped")] Arc<Charge>),
     /// The last operation of a slice of due sessions, after which the next slice is proposed.
     DueSessions,
 }
@@ -48,7 +50,7 @@ pub(super) enum Waiter {
 /// Result of one entry: its outcomes, or `None` if it was not committed or that is unknown.
 pub(super) type Completed = Option<Vec<(Waiter, Outcome)>>;
 
-/// Operations that wait, and entries in flight. The windows of the nodes bound the queue.
+/// Operations that wait, and entries in flight. The windows of the nodes and of the readings bound the queue.
 pub(super) struct Batch {
     /// Operations that are not proposed yet, each with the bytes that it is charged.
     queue: VecDeque<(Operation, Waiter, usize)>,

@@ -24,14 +24,15 @@ impl Leader {
                 Waiter::Subscribe { link, id, client, owner, filters } => {
                     // The operation may be a `Join` that a later connection of the client has overtaken.
                     term.shares.open_waiting(&client, &self.replica.state.lock());
-                    let retained = awaited(term, &client, owner, &filters, &outcome);
+                    let awaited = awaited(term, &client, owner, &filters, &outcome);
+                    let retained = (client, awaited);
                     term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
                 }
-                Waiter::Claim { link, id, will_topic } => {
+                Waiter::Claim { link, id, client, will_topic } => {
                     // The effects of this entry may not have arrived yet.
                     self.publish_wills(term);
                     if let Some((link, answer)) =
-                        term.wills.hold(&will_topic, (link, FromShard::Answer { id, outcome }))
+                        term.wills.hold(&will_topic, client, (link, FromShard::Answer { id, outcome }))
                     {
                         send(term, link, answer);
                     }
@@ -39,7 +40,7 @@ impl Leader {
                 Waiter::Refused { link, id } => {
                     send(term, link, FromShard::Answer { id, outcome: Outcome::Known(false) });
                 }
-                Waiter::Retained(rest, size) => self.on_slice_committed(term, *rest, size, &outcome),
+                Waiter::Retained(rest, size, _) => self.on_slice_committed(term, *rest, size, &outcome),
                 Waiter::DueSessions => self.continue_due_sessions(term),
             }
         }
@@ -59,9 +60,8 @@ impl Leader {
             if let Some((link, id, outcome)) = waiting.answer {
                 send(term, link, FromShard::Answer { id, outcome });
             }
-            for (client, owner, filter) in waiting.retained {
-                self.begin_reading(term, client, owner, filter);
-            }
+            let (client, filters) = waiting.retained;
+            self.begin_readings(term, &client, waiting.owner, filters);
         }
     }
 
@@ -134,13 +134,7 @@ impl Leader {
 }
 
 /// Returns the subscriptions of a committed SUBSCRIBE that await retained messages. Those that were refused await none.
-fn awaited(
-    term: &mut Term,
-    client: &str,
-    owner: OwnerEpoch,
-    filters: &[Box<str>],
-    outcome: &Outcome,
-) -> Vec<(Box<str>, OwnerEpoch, Box<str>)> {
+fn awaited(term: &mut Term, client: &str, owner: OwnerEpoch, filters: &[Box<str>], outcome: &Outcome) -> Vec<Box<str>> {
     let Outcome::Subscribed(results) = outcome else {
         term.readings.end(client, owner, filters);
         return Vec::new();
@@ -148,7 +142,7 @@ fn awaited(
     let mut awaited = Vec::new();
     for (filter, result) in filters.iter().zip(results) {
         match result {
-            Subscribed::Granted { awaits_retained: true, .. } => awaited.push((client.into(), owner, filter.clone())),
+            Subscribed::Granted { awaits_retained: true, .. } => awaited.push(filter.clone()),
             Subscribed::Granted { .. } => {}
             Subscribed::LimitReached => term.readings.end(client, owner, [filter]),
         }

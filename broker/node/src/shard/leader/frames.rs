@@ -74,7 +74,7 @@ impl Leader {
             term.batch.push(due, Waiter::None);
         }
         let waiter = match &claim.will {
-            Some(will) => Waiter::Claim { link, id, will_topic: will.topic.clone() },
+            Some(will) => Waiter::Claim { link, id, client: claim.client.clone(), will_topic: will.topic.clone() },
             None => Waiter::Call { link, id },
         };
         // The outcome has all filters of the session.
@@ -110,18 +110,14 @@ impl Leader {
 
     /// Starts deliveries to a session's holder.
     fn open(&self, term: &mut Term, link: LinkId, held: HeldSession) {
-        let owner = held.owner;
-        let (output, awaiting) = {
+        let (client, owner) = (held.client.clone(), held.owner);
+        let (awaiting, output) = {
             let state = self.replica.state.lock();
-            let awaiting: Vec<Box<str>> = state.awaiting(&held.client, owner);
-            let client = held.client.clone();
-            let waits: Vec<_> = awaiting.into_iter().map(|filter| (client.clone(), owner, filter)).collect();
-            (term.deliveries.open(link, held, &state, &term.bodies), waits)
+            (state.awaiting(&client, owner), term.deliveries.open(link, held, &state, &term.bodies))
         };
         // Retained messages that an earlier leader or connection did not deliver.
         if !awaiting.is_empty() {
-            let filters = awaiting.iter().map(|(_, _, filter)| filter.clone()).collect();
-            term.routes.wait(Waiting { owner, filters, answer: None, retained: awaiting });
+            term.routes.wait(Waiting { owner, filters: awaiting.clone(), answer: None, retained: (client, awaiting) });
             self.advance(term);
         }
         note_acknowledged(term);

@@ -36,7 +36,7 @@ pub(crate) use memory::Memory;
 
 use audit::Audit;
 use batch::{Batch, Waiter};
-use bodies::item;
+use bodies::{Within, item};
 use delivery::{Deliveries, Output};
 use expiry::Expiry;
 use memory::Limits;
@@ -146,6 +146,8 @@ struct LinkState {
     early: Vec<ToShard>,
     /// Counts the QoS 0 messages that the link has not taken.
     qos0_window: Budget,
+    /// Counts the messages of shares that were read from the disk and that the link has not taken. Each share reads its own copy.
+    share_window: Budget,
 }
 
 /// The entries that an ended [`Term`] has left in flight.
@@ -292,7 +294,8 @@ impl Leader {
             let handed = {
                 let state = self.replica.state.lock();
                 // Another member gets nothing that has expired.
-                let read = |sequence, slot: &Slot, dup| {
+                let read = |link, sequence, slot: &Slot, dup| {
+                    let bodies = &Within { window: &term.links.get(&link).ok_or(())?.share_window, bodies };
                     item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, bodies)
                 };
                 term.shares.hand_out(&state, read)
@@ -344,7 +347,9 @@ impl Leader {
     fn on_inbound(&self, term: &mut Term, inbound: Inbound) {
         match inbound {
             Inbound::Opened { link, replies } => {
-                term.links.insert(link, LinkState { replies, node: None, early: Vec::new(), qos0_window: window() });
+                let (qos0_window, share_window) = (window(), window());
+                term.links
+                    .insert(link, LinkState { replies, node: None, early: Vec::new(), qos0_window, share_window });
             }
             Inbound::Closed { link } => {
                 drop_link(term, link);

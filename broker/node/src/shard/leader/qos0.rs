@@ -187,7 +187,10 @@ impl Leader {
     /// Sends a message to receivers on one link, if that has room.
     fn send_qos0(&self, term: &mut Term, receivers: &mut [Receiver], retain: bool, expiry: Option<u32>, body: &[u8]) {
         let Some(link) = receivers.first().and_then(|receiver| term.links.get(&receiver.link)) else { return };
-        let frames = receivers.iter().map(|receiver| frames_for(&receiver.identifiers)).sum();
+        let frames = receivers
+            .iter()
+            .map(|receiver| frames_for(receiver.client.len() + size_of_val(receiver.identifiers.as_slice())))
+            .sum();
         let Ok(body) = forward_qos0(&link.qos0_window, body, frames) else {
             return receivers.iter().for_each(|_| self.context.on_overrun());
         };

@@ -10,8 +10,10 @@
 //! and a SUBSCRIBE that asks for the messages again, end the reading before they are in the log, so no slice of it comes after
 //! them. Retained messages fill at most half of an inbox, so that neither they nor live messages are missed because of them,
 //! unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
+//!
+//! A session has at most [`MAX_BEGUN`] readings; its other filters wait for those. The slices of all sessions share one window.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use covey_core::shard::{Operation, Outcome, Publication, Session, ShardState};
@@ -22,7 +24,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::batch::Waiter;
 use super::{Leader, Term};
-use crate::publish::Reading;
+use crate::publish::{Pace, Reading};
 
 /// SUBSCRIBEs that may wait for the messages of one filter. Further ones get no copies of their own.
 const MAX_PASSES: u16 = 1000;
@@ -31,14 +33,16 @@ const MAX_WOKEN: usize = 16;
 /// Topics with live copies above which readings no longer wait for room. The shard notes them until a reading is complete, in a
 /// row that it writes with each.
 const MAX_LIVE_COPIES: usize = 1000;
-/// Bytes of proposed slices of a session from which on its readings wait even then. Thousands of them may have a slice at once.
-const MAX_HURRIED_BYTES: u64 = 4 << 20;
+/// Most readings of a session. Each takes about a kilobyte, which is much more than its subscription is charged.
+const MAX_BEGUN: usize = 128;
+/// Bytes that a proposed message takes besides those that it is charged in an inbox.
+const MESSAGE_BYTES: usize = 128;
 
 /// What is still to be read for a subscription.
 #[derive(Debug, Clone)]
 pub(super) struct Rest {
     /// Client id.
-    client: Box<str>,
+    client: Arc<str>,
     /// Owner epoch of the connection.
     owner: OwnerEpoch,
     /// Filter of the subscription.
@@ -72,6 +76,8 @@ pub(super) struct Readings {
     pub(super) have_unsubscribed: HashSet<OwnerEpoch>,
     /// Slices that are being read; `None` for a reading that has ended.
     reads: FuturesUnordered<BoxFuture<'static, Option<Slice>>>,
+    /// Its window counts the slices that are proposed.
+    pace: Arc<Pace>,
 }
 
 /// A connection that awaits retained messages.
@@ -79,6 +85,8 @@ struct Reader {
     owner: OwnerEpoch,
     /// Its subscriptions that await them, by filter.
     wanted: HashMap<Box<str>, Wanted>,
+    /// Filters whose route is confirmed, and whose reading waits for [`MAX_BEGUN`]. An entry is void unless it is [`Wanted::is_queued`].
+    queued: VecDeque<Box<str>>,
     /// Readings that wait for room in the inbox, by filter, each with the bytes of its next message.
     parked: BTreeMap<Box<str>, (Rest, u64)>,
     /// Each subscription whose reading has begun has a clone.
@@ -97,8 +105,10 @@ struct Wanted {
     passes: u16,
     /// Id of the call with the last of them. Its node sends it again on a new link.
     call: u64,
-    /// Dropping it ends the reading, and takes it from [`Reader::begun`]; `None` until the route is confirmed.
+    /// Dropping it ends the reading, and takes it from [`Reader::begun`]; `None` until it begins.
     reading: Option<(DropGuard, Arc<()>)>,
+    /// Whether the route is confirmed, and the reading has not begun.
+    is_queued: bool,
 }
 
 impl Reader {
@@ -107,7 +117,7 @@ impl Reader {
         let (inbox, limits) = (&session.inbox, session.profile.limits);
         let messages = inbox.len() + self.proposed.messages + more.messages;
         let bytes = inbox.bytes() + self.proposed.bytes + more.bytes;
-        (self.is_hurried && self.proposed.bytes < MAX_HURRIED_BYTES)
+        self.is_hurried
             || messages <= 1
             || (messages <= limits.messages as usize / usize::from(part) && bytes <= limits.bytes / u64::from(part))
     }
@@ -131,6 +141,33 @@ impl Reader {
         }
         let (_, (rest, _)) = self.parked.pop_first()?;
         Some(Rest { woken: Some(self.woken.clone()), ..rest })
+    }
+
+    /// Queues the reading of a filter, unless it is queued or in progress.
+    fn queue(&mut self, filter: Box<str>) {
+        let wanted = self.wanted.entry(filter.clone()).or_default();
+        if wanted.reading.is_none() && !std::mem::replace(&mut wanted.is_queued, true) {
+            self.queued.push_back(filter);
+        }
+        // A client that subscribes again and again leaves void and repeated entries.
+        if self.queued.len() > 2 * self.wanted.len() {
+            let mut seen = HashSet::new();
+            let is_queued = |filter: &str| self.wanted.get(filter).is_some_and(|wanted| wanted.is_queued);
+            self.queued.retain(|filter| is_queued(filter) && seen.insert(filter.clone()));
+        }
+    }
+
+    /// Begins the next queued reading if there is room for it. Returns its filter, its token, and whether a SUBSCRIBE has asked for it.
+    fn begin(&mut self) -> Option<(Box<str>, CancellationToken, bool)> {
+        while Arc::strong_count(&self.begun) <= MAX_BEGUN {
+            let filter = self.queued.pop_front()?;
+            if let Some(wanted) = self.wanted.get_mut(&filter).filter(|wanted| wanted.is_queued) {
+                let ended = CancellationToken::new();
+                (wanted.reading, wanted.is_queued) = (Some((ended.clone().drop_guard(), self.begun.clone())), false);
+                return Some((filter, ended, wanted.passes > 0));
+            }
+        }
+        None
     }
 
     /// Counts a pass as complete. Returns whether another one is wanted.
@@ -167,8 +204,8 @@ impl Readings {
     /// Returns the reader of a connection, which replaces that of an earlier one; `None` if a later one has the session.
     fn reader(&mut self, client: &str, owner: OwnerEpoch) -> Option<&mut Reader> {
         let new = || {
-            let (wanted, parked, begun, woken, is_hurried, proposed) = Default::default();
-            Reader { owner, wanted, parked, begun, woken, is_hurried, proposed }
+            let (wanted, queued, parked, begun, woken, is_hurried, proposed) = Default::default();
+            Reader { owner, wanted, queued, parked, begun, woken, is_hurried, proposed }
         };
         let reader = self.readers.entry(client.into()).or_insert_with(new);
         if reader.owner < owner {
@@ -183,7 +220,7 @@ impl Readings {
         reader.parked.remove(filter);
         let wanted = reader.wanted.entry(filter.into()).or_default();
         let passes = (wanted.passes + u16::from(call > wanted.call)).min(MAX_PASSES);
-        *wanted = Wanted { passes, call: call.max(wanted.call), reading: None };
+        *wanted = Wanted { passes, call: call.max(wanted.call), reading: None, is_queued: false };
     }
 
     /// Ends the readings for these filters of a connection.
@@ -215,29 +252,49 @@ impl Readings {
     }
 }
 
+/// Returns whether the connection with this owner epoch holds the session.
+fn is_held(session: &Session, owner: OwnerEpoch) -> bool {
+    session.profile.owner == owner && session.profile.holder.is_some()
+}
+
 impl Leader {
-    /// Begins to read for a subscription, unless that is in progress or its connection has lost the session.
-    pub(super) fn begin_reading(&self, term: &mut Term, client: Box<str>, owner: OwnerEpoch, filter: Box<str>) {
-        let found = self.replica.state.lock().session_of(&client).and_then(|(_, session)| {
-            let profile =
-                Some(&session.profile).filter(|profile| profile.owner == owner && profile.holder.is_some())?;
-            Some((profile.subscriptions.get(&filter)?.no_local, session.last_retained(&filter).map(Box::<str>::from)))
-        });
-        let (Some((no_local, last)), Ok(parsed)) = (found, filter.parse()) else { return };
-        let last = last.filter(|_| !term.readings.have_unsubscribed.contains(&owner));
-        let Some(reader) = term.readings.reader(&client, owner) else { return };
-        let wanted = reader.wanted.entry(filter.clone()).or_default();
-        if wanted.reading.is_some() {
+    /// Queues readings for subscriptions whose routes are confirmed, unless the connection has lost the session, and begins the first ones.
+    pub(super) fn begin_readings(&self, term: &mut Term, client: &str, owner: OwnerEpoch, filters: Vec<Box<str>>) {
+        if filters.is_empty() {
             return;
         }
-        let ended = CancellationToken::new();
-        wanted.reading = Some((ended.clone().drop_guard(), reader.begun.clone()));
-        let mut reading = Reading::new(parsed, &client, no_local);
-        // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
-        if let Some(last) = last.filter(|_| wanted.passes == 0) {
-            reading = reading.behind(&last);
+        let state = self.replica.state.lock();
+        let Some((_, session)) = state.session_of(client).filter(|(_, session)| is_held(session, owner)) else {
+            return;
+        };
+        for filter in filters.into_iter().filter(|filter| session.profile.subscriptions.contains_key(filter)) {
+            let Some(reader) = term.readings.reader(client, owner) else { return };
+            reader.queue(filter);
         }
-        self.read_slice(term, Rest { client, owner, filter, ended, reading, woken: None });
+        self.begin_queued(term, session);
+    }
+
+    /// Begins queued readings of a session, as far as [`MAX_BEGUN`] allows.
+    fn begin_queued(&self, term: &mut Term, session: &Session) {
+        let (profile, mut shared) = (&session.profile, None);
+        while let Some(reader) = term.readings.readers.get_mut(&profile.client)
+            && is_held(session, reader.owner)
+            && let Some((filter, ended, is_asked)) = reader.begin()
+        {
+            let (Some(options), Ok(parsed)) = (profile.subscriptions.get(&filter), filter.parse()) else {
+                term.readings.end(&profile.client, profile.owner, [&filter]);
+                continue;
+            };
+            let client = Arc::<str>::clone(shared.get_or_insert_with(|| (*profile.client).into()));
+            let pace = Some(term.readings.pace.clone());
+            let mut reading = Reading::new(parsed, options.no_local.then(|| client.clone()), pace);
+            // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
+            let wants_all = is_asked || term.readings.have_unsubscribed.contains(&profile.owner);
+            if let Some(last) = session.last_retained(&filter).filter(|_| !wants_all) {
+                reading = reading.behind(last);
+            }
+            self.read_slice(term, Rest { client, owner: profile.owner, filter, ended, reading, woken: None });
+        }
     }
 
     fn read_slice(&self, term: &mut Term, rest: Rest) {
@@ -247,7 +304,7 @@ impl Leader {
 
     /// Commits as much of a slice as fits into the inbox of the session. The rest is read again.
     pub(super) fn on_slice_read(&self, term: &mut Term, (mut rest, mut messages, next): Slice) {
-        let Some(reader) = term.readings.readers.get_mut(&rest.client).filter(|_| !rest.ended.is_cancelled()) else {
+        let Some(reader) = term.readings.readers.get_mut(&*rest.client).filter(|_| !rest.ended.is_cancelled()) else {
             return;
         };
         let found =
@@ -271,14 +328,16 @@ impl Leader {
         reader.proposed.messages += size.messages;
         reader.proposed.bytes += size.bytes;
         (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_outdated());
-        let (client, owner, filter) = (rest.client.clone(), rest.owner, rest.filter.clone());
+        let (client, owner, filter) = ((*rest.client).into(), rest.owner, rest.filter.clone());
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
-        term.batch.push(operation, Waiter::Retained(Box::new(rest), size));
+        let bytes = usize::try_from(size.bytes).unwrap_or_default() + MESSAGE_BYTES * size.messages;
+        let charge = term.readings.pace.window.charge(bytes + rest.client.len() + rest.filter.len());
+        term.batch.push(operation, Waiter::Retained(Box::new(rest), size, Arc::new(charge)));
     }
 
     /// Reads the next slice after one was committed.
     pub(super) fn on_slice_committed(&self, term: &mut Term, rest: Rest, size: Size, outcome: &Outcome) {
-        let reader = term.readings.readers.get_mut(&rest.client).filter(|reader| reader.owner == rest.owner);
+        let reader = term.readings.readers.get_mut(&*rest.client).filter(|reader| reader.owner == rest.owner);
         let Some(Reader { proposed, .. }) = reader else { return };
         proposed.messages = proposed.messages.saturating_sub(size.messages);
         proposed.bytes = proposed.bytes.saturating_sub(size.bytes);
@@ -293,20 +352,22 @@ impl Leader {
         }
     }
 
-    /// Lets parked readings of a session go on, as far as its inbox has room.
+    /// Lets parked readings of a session go on, as far as its inbox has room, and begins queued ones.
     pub(super) fn wake_readings(&self, term: &mut Term, session: &Session) {
         let client = &session.profile.client;
         while let Some(rest) = term.readings.readers.get_mut(client).and_then(|reader| reader.wake(session)) {
             self.read_slice(term, rest);
         }
+        self.begin_queued(term, session);
     }
 
-    /// Looks at all parked readings, once a second: those that were woken may have ended before they could wake the next ones.
+    /// Looks at all parked and queued readings, once a second: those that were woken may have ended before they could wake the next ones.
     pub(super) fn watch_readings(&self, term: &mut Term, state: &ShardState) {
         let mut sessions = Vec::new();
-        for (client, reader) in term.readings.readers.iter_mut().filter(|(_, reader)| !reader.parked.is_empty()) {
+        let is_waiting = |reader: &Reader| !reader.parked.is_empty() || !reader.queued.is_empty();
+        for (client, reader) in term.readings.readers.iter_mut().filter(|(_, reader)| is_waiting(reader)) {
             let Some((_, session)) = state.session_of(client) else { continue };
-            reader.is_hurried |= session.live_copies() > MAX_LIVE_COPIES;
+            reader.is_hurried |= !reader.parked.is_empty() && session.live_copies() > MAX_LIVE_COPIES;
             sessions.push(session);
         }
         for session in sessions {
@@ -319,34 +380,32 @@ impl Leader {
 mod tests {
     use std::future::pending;
 
-    use covey_core::shard::{Claim, Entry, Limits};
-    use covey_types::{ConnectionId, NodeEpoch, NodeId};
     use futures::FutureExt as _;
 
     use super::*;
 
     #[test]
-    fn readings_that_do_not_wait_for_room_wait_for_their_proposed_slices() {
-        let claim = Claim {
-            client: "c".into(),
-            principal: "p".into(),
-            node: NodeId::new(1),
-            epoch: NodeEpoch::FIRST,
-            connection: ConnectionId::new(1),
-            clean_start: false,
-            expiry: 60,
-            will: None,
-            limits: Limits { messages: 10, bytes: 1000, subscriptions: 1 },
+    fn readings_begin_in_order_as_others_end_and_only_after_their_last_subscribe_is_confirmed() {
+        let (mut readings, owner) = (Readings::default(), OwnerEpoch::FIRST);
+        let filters: Vec<Box<str>> = (0..MAX_BEGUN + 3).map(|number| number.to_string().into()).collect();
+        let begin = |readings: &mut Readings, confirmed: &[Box<str>]| {
+            let reader = readings.reader("c", owner).unwrap();
+            for filter in confirmed {
+                reader.queue(filter.clone());
+            }
+            std::iter::from_fn(|| reader.begin()).map(|(filter, ..)| filter).collect::<Vec<_>>()
         };
-        let (mut state, mut readings) = (ShardState::default(), Readings::default());
-        state.apply(Entry { time: 0, operations: vec![Operation::Claim(claim)] }, &mut BTreeMap::new());
-        let (session, reader) = (state.session_of("c").unwrap().1, readings.reader("c", OwnerEpoch::FIRST).unwrap());
-        reader.is_hurried = true;
-        let has_room = [MAX_HURRIED_BYTES - 1, MAX_HURRIED_BYTES].map(|bytes| {
-            reader.proposed = Size { messages: 64, bytes };
-            reader.has_room(session, Size { messages: 1, bytes: 1 }, 2)
-        });
-        assert_eq!(has_room, [true, false]);
+        let (first, rest) = filters.split_at(MAX_BEGUN);
+        assert_eq!(begin(&mut readings, &filters), first);
+        for call in 1..1000 {
+            readings.ask("c", owner, &rest[0], call);
+            assert_eq!(begin(&mut readings, &filters), []);
+        }
+        assert!(readings.readers["c"].queued.len() <= 2 * filters.len());
+        readings.ask("c", owner, &rest[0], 1000);
+        readings.end("c", owner, first.iter().chain([&rest[1]]));
+        assert_eq!(begin(&mut readings, &[]), rest[2..]);
+        assert_eq!(begin(&mut readings, &rest[..1]), rest[..1]);
     }
 
     #[tokio::test]
@@ -354,10 +413,10 @@ mod tests {
         let (mut readings, owner, filter) = (Readings::default(), OwnerEpoch::FIRST, Box::<str>::from("+/nothing"));
         let ended = CancellationToken::new();
         let reader = readings.reader("c", owner).unwrap();
-        let wanted = Wanted { passes: 1, call: 1, reading: Some((ended.clone().drop_guard(), reader.begun.clone())) };
+        let wanted = Wanted { reading: Some((ended.clone().drop_guard(), reader.begun.clone())), ..Wanted::default() };
         reader.wanted.insert(filter.clone(), wanted);
         assert!(readings.is_reading("c"));
-        let reading = Reading::new(filter.parse().unwrap(), "c", false);
+        let reading = Reading::new(filter.parse().unwrap(), None, None);
         readings.read(
             Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading, woken: None },
             Box::pin(pending()),

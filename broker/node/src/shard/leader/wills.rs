@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
+use covey_core::shard::Outcome;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -13,6 +14,10 @@ use tokio::sync::oneshot;
 
 use super::delivery::Output;
 use super::{Leader, Term};
+use crate::shard::wire::FromShard;
+
+/// Bytes of the filters in an answer up to which earlier answers for the same session are not looked for.
+const SMALL_FILTER_BYTES: usize = 4 << 10;
 
 /// How far a will has come.
 #[derive(Debug)]
@@ -37,8 +42,8 @@ pub(super) struct Wills {
 struct Topic {
     /// Numbers of its wills that are not routed yet; never empty.
     unrouted: BTreeSet<u64>,
-    /// Answers to claims, each with the number of the last will that it waits for; oldest first.
-    held: VecDeque<(u64, Output)>,
+    /// Answers to claims, each with the number of the last will that it waits for and with its client id; oldest first.
+    held: VecDeque<(u64, Box<str>, Output)>,
 }
 
 impl Leader {
@@ -58,6 +63,14 @@ impl Leader {
     }
 }
 
+/// Returns the filters of the session in the answer to a claim; `None` for a refusal.
+fn filters_of(answer: &mut Output) -> Option<&mut Vec<Box<str>>> {
+    match answer {
+        (_, FromShard::Answer { outcome: Outcome::Claimed(claimed), .. }) => Some(&mut claimed.filters),
+        _ => None,
+    }
+}
+
 impl Wills {
     fn begin(&mut self, number: u64, topic: Box<str>, is_routed: oneshot::Receiver<()>) {
         self.last = number;
@@ -70,10 +83,20 @@ impl Wills {
         self.progress.next().await
     }
 
-    /// Takes the answer to a claim whose will has this topic. Returns it if it may be sent now.
-    pub(super) fn hold(&mut self, topic: &str, answer: Output) -> Option<Output> {
-        let Some(topic) = self.topics.get_mut(topic) else { return Some(answer) };
-        topic.held.push_back((self.last, answer));
+    /// Takes the answer to a claim of `client` whose will has this topic. Returns it if it may be sent now.
+    pub(super) fn hold(&mut self, topic: &str, client: Box<str>, mut answer: Output) -> Option<Output> {
+        if !self.topics.contains_key(topic) {
+            return Some(answer);
+        }
+        // Thousands of connections can take one session over from each other. Only the last one needs its filters.
+        let bytes = filters_of(&mut answer).map(|filters| filters.iter().map(|one| size_of_val(one) + one.len()).sum());
+        if bytes > Some(SMALL_FILTER_BYTES) {
+            let held = self.topics.values_mut().flat_map(|topic| &mut topic.held);
+            for filters in held.filter(|(_, of, _)| *of == client).filter_map(|(.., answer)| filters_of(answer)) {
+                *filters = Vec::new();
+            }
+        }
+        self.topics.get_mut(topic)?.held.push_back((self.last, client, answer));
         None
     }
 
@@ -82,8 +105,8 @@ impl Wills {
         let Some(topic) = self.topics.get_mut(name) else { return Vec::new() };
         topic.unrouted.remove(&number);
         let oldest = topic.unrouted.first().copied();
-        let ready = topic.held.partition_point(|(last, _)| oldest.is_none_or(|oldest| *last < oldest));
-        let answers = topic.held.drain(..ready).map(|(_, answer)| answer).collect();
+        let ready = topic.held.partition_point(|(last, ..)| oldest.is_none_or(|oldest| *last < oldest));
+        let answers = topic.held.drain(..ready).map(|(.., answer)| answer).collect();
         if oldest.is_none() {
             self.topics.remove(name);
         }
@@ -93,8 +116,23 @@ impl Wills {
 
 #[cfg(test)]
 mod tests {
+    use covey_core::shard::Claimed;
+    use covey_types::OwnerEpoch;
+
     use super::*;
-    use crate::shard::wire::FromShard;
+
+    #[test]
+    fn of_the_waiting_claims_of_a_large_session_only_the_last_keeps_its_filters() {
+        let mut wills = Wills::default();
+        wills.begin(1, "a".into(), oneshot::channel().1);
+        for client in ["c", "other", "c"] {
+            let filters = vec!["f".into(); 1000];
+            let claimed = Claimed { owner: OwnerEpoch::FIRST, present: true, durable: true, filters, missed: 0 };
+            wills.hold("a", client.into(), (1, FromShard::Answer { id: 1, outcome: Outcome::Claimed(claimed) }));
+        }
+        let counts = wills.on_routed(1, "a").into_iter().map(|mut answer| filters_of(&mut answer).unwrap().len());
+        assert_eq!(counts.collect::<Vec<_>>(), [0, 1000, 1000]);
+    }
 
     #[test]
     fn a_claim_waits_for_the_earlier_wills_of_its_topic_and_for_no_others() {
@@ -103,10 +141,10 @@ mod tests {
         let links = |answers: Vec<Output>| answers.into_iter().map(|(link, _)| link).collect::<Vec<_>>();
         begin(&mut wills, 1, "a");
         begin(&mut wills, 2, "a");
-        assert!(wills.hold("b", (10, FromShard::Attached)).is_some());
-        assert!(wills.hold("a", (11, FromShard::Attached)).is_none());
+        assert!(wills.hold("b", "c".into(), (10, FromShard::Attached)).is_some());
+        assert!(wills.hold("a", "c".into(), (11, FromShard::Attached)).is_none());
         begin(&mut wills, 3, "a");
-        assert!(wills.hold("a", (12, FromShard::Attached)).is_none());
+        assert!(wills.hold("a", "c".into(), (12, FromShard::Attached)).is_none());
         assert!(wills.on_routed(2, "a").is_empty());
         assert_eq!(links(wills.on_routed(1, "a")), [11]);
         assert_eq!(links(wills.on_routed(3, "a")), [12]);

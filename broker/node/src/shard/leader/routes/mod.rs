@@ -37,8 +37,8 @@ pub(super) struct Waiting {
     pub(super) filters: Vec<Box<str>>,
     /// Answer to send then: link, call id and outcome.
     pub(super) answer: Option<(LinkId, u64, Outcome)>,
-    /// Subscriptions to which retained messages are sent then: client id, owner epoch, filter.
-    pub(super) retained: Vec<(Box<str>, OwnerEpoch, Box<str>)>,
+    /// Client id, and the filters of its subscriptions to which retained messages are sent then.
+    pub(super) retained: (Box<str>, Vec<Box<str>>),
 }
 
 /// Charged bytes of routes from which a change is full: about 500 short filters. While a node applies a change, it routes no publish.

@@ -153,7 +153,7 @@ impl Shard {
     }
 
     fn wait(&mut self, owner: OwnerEpoch, filters: Vec<Box<str>>) {
-        self.routes.wait(Waiting { owner, filters, answer: None, retained: vec![] });
+        self.routes.wait(Waiting { owner, filters, answer: None, retained: Default::default() });
     }
 
     fn unsubscribe(&mut self, filter: &str) {

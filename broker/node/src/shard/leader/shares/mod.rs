@@ -83,8 +83,10 @@ pub(super) struct Shares {
     handouts: HashMap<ShareId, Handout>,
     /// Shares with new messages or new room.
     due: BTreeSet<ShareId>,
-    /// Shares that have reached [`EXPIRED_PER_TURN`] and wait for [`resume`](Self::resume).
+    /// Shares that have reached [`EXPIRED_PER_TURN`] or could not read a message, and wait for [`resume`](Self::resume).
     postponed: BTreeSet<ShareId>,
+    /// Number from which the due shares are served: behind the one that has found a link full, so that all get its room in turn.
+    first: ShareId,
     /// Connections whose session has the filter of a share but is no member, by client id. The `Join` of a former
     /// connection may still be on its way. An entry ends with its connection or its link.
     waiting: HashMap<Box<str>, Vec<(LinkId, HeldMember)>>,
@@ -108,11 +110,11 @@ impl Handed {
     }
 }
 
-/// Returns the delivery for a slot, with the DUP flag that is given; `None` if the message has expired, an error if it
+/// Returns the delivery for a slot over a link, with the DUP flag that is given; `None` if the message has expired, an error if it
 /// cannot be read at present.
-pub(super) trait Read: Fn(InboxSeq, &Slot, bool) -> Result<Option<Item>, ()> {}
+pub(super) trait Read: Fn(LinkId, InboxSeq, &Slot, bool) -> Result<Option<Item>, ()> {}
 
-impl<F: Fn(InboxSeq, &Slot, bool) -> Result<Option<Item>, ()>> Read for F {}
+impl<F: Fn(LinkId, InboxSeq, &Slot, bool) -> Result<Option<Item>, ()>> Read for F {}
 
 impl Shares {
     /// Begins a term with the shares that former leaders have served.
@@ -263,19 +265,22 @@ impl Shares {
     /// Gives messages to members until there are no more messages or no more room. A share with many expired messages is
     /// postponed. `read` returns the delivery for a slot, as [`item`](super::delivery::item) does.
     pub(super) fn hand_out(&mut self, state: &ShardState, read: impl Read) -> Handed {
-        let mut handed = Handed::default();
-        for id in std::mem::take(&mut self.due) {
+        let (mut handed, mut lower, mut first_unread) = (Handed::default(), std::mem::take(&mut self.due), None);
+        for id in lower.split_off(&self.first).into_iter().chain(lower) {
             let Some(share) = state.share(id) else {
                 self.handouts.remove(&id);
                 continue;
             };
-            if let Some(handout) = self.handouts.get_mut(&id).filter(|handout| handout.awaits < Reports::OfAll) {
-                handout.hand_out(id, share, &mut handed, &read);
-            }
-            if handed.is_at_limit(id) {
+            let handout = self.handouts.get_mut(&id).filter(|handout| handout.awaits < Reports::OfAll);
+            let is_unread = handout.is_some_and(|handout| handout.hand_out(id, share, &mut handed, &read));
+            if is_unread || handed.is_at_limit(id) {
                 self.postponed.insert(id);
             }
+            if is_unread {
+                first_unread.get_or_insert(id);
+            }
         }
+        self.first = first_unread.map_or(self.first, |id| id + 1);
         handed
     }
 }
@@ -395,19 +400,27 @@ impl Handout {
         }
     }
 
-    /// Gives messages to members with room.
-    fn hand_out(&mut self, id: ShareId, share: &Share, handed: &mut Handed, read: &impl Read) {
+    /// Gives messages to members with room. Returns `true` if a message could not be read for one of them.
+    fn hand_out(&mut self, id: ShareId, share: &Share, handed: &mut Handed, read: &impl Read) -> bool {
+        // Members behind a link for which a message could not be read, and those links.
+        let (mut skipped, mut failed) = (Vec::new(), Vec::new());
         let mut deliveries: BTreeMap<Arc<str>, Vec<Item>> = BTreeMap::new();
         while !handed.is_at_limit(id)
             && let Some(client) = self.next_with_room()
+            && let Some(link) = self.takers.get(&client).map(|taker| taker.link)
             && let Some((sequence, slot, dup)) = self.next_message(&share.inbox)
         {
             let Some(options) = share.members.get(&*client).map(|member| member.options) else {
                 self.remove(&client);
                 continue;
             };
-            // The body's row may not be readable yet; the effects of its entry touch the share again.
-            let Ok(found) = read(sequence, &slot, dup) else { break };
+            // The link has no room, or the body's row is not readable yet. Members behind other links go on.
+            let found = if failed.contains(&link) { Err(()) } else { read(link, sequence, &slot, dup) };
+            let Ok(found) = found else {
+                skipped.extend(self.turn.pop_front());
+                failed.extend((!failed.contains(&link)).then_some(link));
+                continue;
+            };
             self.taken(sequence);
             let Some(mut item) = found else {
                 handed.expired.entry(id).or_default().push(sequence);
@@ -425,12 +438,16 @@ impl Handout {
             self.turn.rotate_left(1);
             deliveries.entry(client).or_default().push(item);
         }
+        for entry in skipped.into_iter().rev() {
+            self.turn.push_front(entry);
+        }
         for (client, items) in deliveries {
             let Some(taker) = self.takers.get(&client) else { continue };
             let (share, client) = (share.text().into(), Box::from(&*client));
             let delivery = SharedDelivery { share, number: id, client, owner: taker.owner, items };
             handed.output.push((taker.link, FromShard::DeliverShared(delivery)));
         }
+        !failed.is_empty()
     }
 }
 

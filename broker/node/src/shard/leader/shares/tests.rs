@@ -84,7 +84,7 @@ impl World {
 
     /// Returns what is handed out now: member, sequence number, DUP.
     fn hand_out(&mut self) -> Vec<(String, u64, bool)> {
-        let read = |sequence, slot: &Slot, dup| {
+        let read = |_, sequence, slot: &Slot, dup| {
             let (qos, retain) = (slot.qos, slot.retain);
             Ok(Some(Item { sequence, qos, dup, retain, identifiers: vec![], expiry: None, body: Some(Bytes::new()) }))
         };
@@ -219,13 +219,62 @@ fn a_connection_that_overtakes_its_join_gets_messages_unless_it_has_ended() {
     assert!(world.shares.waiting.is_empty());
 }
 
+fn empty_item(sequence: InboxSeq, slot: &Slot, dup: bool) -> Item {
+    Item { sequence, qos: slot.qos, dup, retain: slot.retain, identifiers: vec![], expiry: None, body: None }
+}
+
+#[test]
+fn a_link_without_room_holds_up_only_its_own_members_and_they_keep_their_turn() {
+    let mut world = World::new(&members());
+    world.open("one", 1, 9, &[]);
+    world.open("two", 2, 3, &[]);
+    world.publish(4);
+    let read =
+        |link, sequence, slot: &Slot, dup| if link == 1 { Err(()) } else { Ok(Some(empty_item(sequence, slot, dup))) };
+    let output = world.shares.hand_out(&world.state, read).output;
+    assert!(
+        matches!(&output[..], [(2, FromShard::DeliverShared(delivery))] if delivery.items.len() == 3),
+        "{output:?}"
+    );
+    assert!(!world.shares.is_due() && world.shares.has_postponed());
+    world.shares.resume();
+    assert_eq!(world.hand_out(), [to("one", 3, false)]);
+}
+
+#[test]
+fn shares_get_the_room_of_a_link_in_turn() {
+    let (mut world, other) = (World::new(&members()), "$share/other/a");
+    let (client, owner, options) = ("one".into(), OwnerEpoch::FIRST, options(QoS::AtLeastOnce));
+    let limits = Limits { messages: 100, bytes: 1 << 20, subscriptions: 10 };
+    world.apply(Operation::Join(Join { share: other.into(), client, owner, bound_to: None, options, limits }));
+    world.publish(9);
+    for share in [SHARE, other] {
+        let (share, client, unacknowledged) = (share.into(), "one".into(), BTreeSet::new());
+        world.shares.open(
+            1,
+            HeldMember { share, client, owner, window: 9, number: None, unacknowledged },
+            &world.state,
+        );
+    }
+    let served = [(); 3].map(|()| {
+        let has_room = std::cell::Cell::new(true);
+        let read =
+            |_, sequence, slot: &Slot, dup| has_room.take().then(|| Some(empty_item(sequence, slot, dup))).ok_or(());
+        world.shares.resume();
+        let output = world.shares.hand_out(&world.state, read).output;
+        let [(_, FromShard::DeliverShared(delivery))] = &output[..] else { panic!("{output:?}") };
+        delivery.share.to_string()
+    });
+    assert_eq!(served, [SHARE, other, SHARE]);
+}
+
 #[test]
 fn a_backlog_of_expired_messages_is_read_in_several_turns() {
     let mut world = World::new(&members());
     world.open("one", 1, 9, &[]);
     world.publish(EXPIRED_PER_TURN as u64 + 1);
     for (count, is_postponed) in [(EXPIRED_PER_TURN, true), (1, false)] {
-        let handed = world.shares.hand_out(&world.state, |_: InboxSeq, _: &Slot, _: bool| Ok(None));
+        let handed = world.shares.hand_out(&world.state, |_, _: InboxSeq, _: &Slot, _: bool| Ok(None));
         assert_eq!(handed.expired[&world.id()].len(), count);
         assert!(!world.shares.is_due(), "the turn ends");
         assert_eq!(world.shares.has_postponed(), is_postponed);
@@ -240,7 +289,7 @@ fn each_member_has_its_own_options() {
     world.open("one", 1, 9, &[]);
     world.open("two", 2, 9, &[]);
     world.publish(2);
-    let read = |sequence, slot: &Slot, dup| {
+    let read = |_, sequence, slot: &Slot, dup| {
         let (qos, retain) = (slot.qos, slot.retain);
         Ok(Some(Item { sequence, qos, dup, retain, identifiers: vec![], expiry: None, body: None }))
     };
