@@ -85,7 +85,7 @@ pub(super) struct Shares {
     due: BTreeSet<ShareId>,
     /// Shares that have reached [`EXPIRED_PER_TURN`] or could not read a message, and wait for [`resume`](Self::resume).
     postponed: BTreeSet<ShareId>,
-    /// Number from which the due shares are served: behind the one that has found a link full, so that all get its room in turn.
+    /// Number from which the due shares are served: that of the first one that got nothing from a full link. So all get its room in turn.
     first: ShareId,
     /// Connections whose session has the filter of a share but is no member, by client id. The `Join` of a former
     /// connection may still be on its way. An entry ends with its connection or its link.
@@ -265,22 +265,23 @@ impl Shares {
     /// Gives messages to members until there are no more messages or no more room. A share with many expired messages is
     /// postponed. `read` returns the delivery for a slot, as [`item`](super::delivery::item) does.
     pub(super) fn hand_out(&mut self, state: &ShardState, read: impl Read) -> Handed {
-        let (mut handed, mut lower, mut first_unread) = (Handed::default(), std::mem::take(&mut self.due), None);
+        let (mut handed, mut lower, mut next_first) = (Handed::default(), std::mem::take(&mut self.due), None);
         for id in lower.split_off(&self.first).into_iter().chain(lower) {
             let Some(share) = state.share(id) else {
                 self.handouts.remove(&id);
                 continue;
             };
             let handout = self.handouts.get_mut(&id).filter(|handout| handout.awaits < Reports::OfAll);
+            let deliveries = handed.output.len();
             let is_unread = handout.is_some_and(|handout| handout.hand_out(id, share, &mut handed, &read));
             if is_unread || handed.is_at_limit(id) {
                 self.postponed.insert(id);
             }
-            if is_unread {
-                first_unread.get_or_insert(id);
+            if is_unread && next_first.is_none() {
+                next_first = Some(if handed.output.len() > deliveries { id + 1 } else { id });
             }
         }
-        self.first = first_unread.map_or(self.first, |id| id + 1);
+        self.first = next_first.unwrap_or(self.first);
         handed
     }
 }

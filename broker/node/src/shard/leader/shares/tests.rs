@@ -241,8 +241,8 @@ fn a_link_without_room_holds_up_only_its_own_members_and_they_keep_their_turn() 
     assert_eq!(world.hand_out(), [to("one", 3, false)]);
 }
 
-#[test]
-fn shares_get_the_room_of_a_link_in_turn() {
+/// Serves two shares three times over a link that has room for one message each time. `window` is that of their member.
+fn expect_served_in_turn(window: u16) {
     let (mut world, other) = (World::new(&members()), "$share/other/a");
     let (client, owner, options) = ("one".into(), OwnerEpoch::FIRST, options(QoS::AtLeastOnce));
     let limits = Limits { messages: 100, bytes: 1 << 20, subscriptions: 10 };
@@ -250,11 +250,7 @@ fn shares_get_the_room_of_a_link_in_turn() {
     world.publish(9);
     for share in [SHARE, other] {
         let (share, client, unacknowledged) = (share.into(), "one".into(), BTreeSet::new());
-        world.shares.open(
-            1,
-            HeldMember { share, client, owner, window: 9, number: None, unacknowledged },
-            &world.state,
-        );
+        world.shares.open(1, HeldMember { share, client, owner, window, number: None, unacknowledged }, &world.state);
     }
     let served = [(); 3].map(|()| {
         let has_room = std::cell::Cell::new(true);
@@ -263,9 +259,20 @@ fn shares_get_the_room_of_a_link_in_turn() {
         world.shares.resume();
         let output = world.shares.hand_out(&world.state, read).output;
         let [(_, FromShard::DeliverShared(delivery))] = &output[..] else { panic!("{output:?}") };
+        world.shares.acknowledge(delivery.number, "one", &[delivery.items[0].sequence]);
         delivery.share.to_string()
     });
     assert_eq!(served, [SHARE, other, SHARE]);
+}
+
+#[test]
+fn shares_get_the_room_of_a_link_in_turn() {
+    expect_served_in_turn(9);
+}
+
+#[test]
+fn a_share_that_takes_just_the_room_of_a_link_does_not_keep_it_from_the_next_one() {
+    expect_served_in_turn(1);
 }
 
 #[test]
