@@ -169,7 +169,7 @@ impl Room {
     }
 }
 
-/// What the broker keeps about a connection besides messages, such as its topic aliases. It counts in the node's budget and in the
+/// A charge for the state of a connection other than messages, such as its topic aliases. It counts in the node's budget and in the
 /// [`Backlog`], so a client with large records is closed like a slow one when the budget is exceeded.
 #[derive(Debug)]
 pub struct Records {

@@ -160,6 +160,11 @@ impl Session {
         rows.put(key, rows::encode(&(options, awaited)));
     }
 
+    /// Returns whether the connection with this owner epoch holds the session.
+    pub fn is_held_by(&self, owner: OwnerEpoch) -> bool {
+        self.profile.owner == owner && self.profile.holder.is_some()
+    }
+
     /// Returns the number of topics that are noted for its subscriptions that await retained messages.
     pub fn live_copies(&self) -> usize {
         self.awaiting.live_copies()

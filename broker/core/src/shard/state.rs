@@ -208,7 +208,7 @@ impl ShardState {
     pub(super) fn held(&mut self, client: &str, owner: OwnerEpoch) -> Option<(SessionId, &mut Session)> {
         let id = *self.clients.get(client)?;
         let session = self.sessions.get_mut(&id)?;
-        (session.profile.owner == owner && session.profile.holder.is_some()).then_some((id, session))
+        session.is_held_by(owner).then_some((id, session))
     }
 
     /// Takes the holder from the session, if it has one: the session is offline and its will delay begins. A will

@@ -82,7 +82,7 @@ impl ShardState {
     /// session.
     pub fn awaiting(&self, client: &str, owner: OwnerEpoch) -> Vec<Box<str>> {
         let session = self.session_of(client).map(|(_, session)| session);
-        let held = session.filter(|session| session.profile.owner == owner && session.profile.holder.is_some());
+        let held = session.filter(|session| session.is_held_by(owner));
         held.map(|session| session.awaiting.keys().cloned().collect()).unwrap_or_default()
     }
 

@@ -14,12 +14,12 @@ const SHARED_MAX: usize = 64;
 /// Bytes of memory that a filter takes here besides its text.
 const FILTER_BYTES: usize = 96;
 
-/// What is known of a filter.
+/// The state of a recorded filter.
 #[derive(Debug)]
 struct Requested {
     /// QoS that was requested on this connection; QoS 0 for a filter of a resumed session.
     qos: QoS,
-    /// Whether the last answer of the session was a refusal.
+    /// True if the session refused the last SUBSCRIBE for this filter.
     is_refused: bool,
 }
 

@@ -275,16 +275,19 @@ impl Leader {
     /// Handles queued input, up to 1024 items, so that the batch grows with the load, and finishes the turn. Other tasks run next
     /// if the input has taken [`INPUT_TURN`].
     async fn complete_turn(&mut self, term: &mut Term) {
-        let began = tokio::time::Instant::now();
+        let (began, mut is_cut_short) = (tokio::time::Instant::now(), false);
         for _ in 0..1024 {
             let Ok(inbound) = self.inbound.try_recv() else { break };
             self.on_inbound(term, inbound);
             if began.elapsed() >= INPUT_TURN {
-                self.finish_turn(term);
-                return tokio::task::yield_now().await;
+                is_cut_short = true;
+                break;
             }
         }
         self.finish_turn(term);
+        if is_cut_short {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Gives messages of shares to members with room.

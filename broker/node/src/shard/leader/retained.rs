@@ -107,7 +107,7 @@ struct Wanted {
     call: u64,
     /// Dropping it ends the reading, and takes it from [`Reader::begun`]; `None` until it begins.
     reading: Option<(DropGuard, Arc<()>)>,
-    /// Whether the route is confirmed, and the reading has not begun.
+    /// True from the confirmation of the route until the reading begins.
     is_queued: bool,
 }
 
@@ -252,11 +252,6 @@ impl Readings {
     }
 }
 
-/// Returns whether the connection with this owner epoch holds the session.
-fn is_held(session: &Session, owner: OwnerEpoch) -> bool {
-    session.profile.owner == owner && session.profile.holder.is_some()
-}
-
 impl Leader {
     /// Queues readings for subscriptions whose routes are confirmed, unless the connection has lost the session, and begins the first ones.
     pub(super) fn begin_readings(&self, term: &mut Term, client: &str, owner: OwnerEpoch, filters: Vec<Box<str>>) {
@@ -264,7 +259,7 @@ impl Leader {
             return;
         }
         let state = self.replica.state.lock();
-        let Some((_, session)) = state.session_of(client).filter(|(_, session)| is_held(session, owner)) else {
+        let Some((_, session)) = state.session_of(client).filter(|(_, session)| session.is_held_by(owner)) else {
             return;
         };
         for filter in filters.into_iter().filter(|filter| session.profile.subscriptions.contains_key(filter)) {
@@ -278,7 +273,7 @@ impl Leader {
     fn begin_queued(&self, term: &mut Term, session: &Session) {
         let (profile, mut shared) = (&session.profile, None);
         while let Some(reader) = term.readings.readers.get_mut(&profile.client)
-            && is_held(session, reader.owner)
+            && session.is_held_by(reader.owner)
             && let Some((filter, ended, is_asked)) = reader.begin()
         {
             let (Some(options), Ok(parsed)) = (profile.subscriptions.get(&filter), filter.parse()) else {
