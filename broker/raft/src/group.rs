@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::backlog::Backlog;
 use super::driver::{Driver, GroupMachine, Progress};
 use super::failover::Heard;
 use super::leadership::Watcher;
@@ -42,6 +43,8 @@ pub(super) struct Group {
     pub(super) store: Arc<GroupStore>,
     /// How far the group has applied.
     pub(super) progress: Arc<Progress>,
+    /// Entries that wait for the disk or for the state machine.
+    pub(super) backlog: Arc<Backlog>,
     /// Leader of the group, as known by this node.
     pub(super) leadership: watch::Receiver<Leadership>,
     /// Last term in which this node began to transfer its leadership. It accepts no commands in that term any more,
@@ -145,6 +148,7 @@ impl Group {
         let applied = store.applied().last;
         log.align_with(applied).await.map_err(|error| failed(chain(&error)))?;
         let machine = driver.machine();
+        let backlog = Arc::new(Backlog::new(log.progress(), progress.applied.subscribe(), parts.context.stop.clone()));
         let (context, rate, marks) = (Arc::clone(&parts.context), Arc::clone(&parts.rate), Arc::default());
         let factory = Factory { context, group: id, rate, marks: Arc::clone(&marks), serves_reads };
         // Before this returns, openraft applies the log again: from the position of the state store up to the last
@@ -156,7 +160,7 @@ impl Group {
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         // Both may end before the node stops, together with their engine.
         let (supervisor, never) = (&parts.supervisor, CancellationToken::new());
-        let propose = proposals::run(raft.clone(), queue);
+        let propose = proposals::run(raft.clone(), Arc::clone(&backlog), queue);
         parts.tracker.spawn(supervisor.clone().ending("proposals", never.clone(), propose));
         let election_max = Duration::from_millis(parts.config.election_timeout_max);
         let watcher = Watcher {
@@ -175,6 +179,7 @@ impl Group {
             raft,
             store,
             progress,
+            backlog,
             leadership,
             resigned,
             heard,

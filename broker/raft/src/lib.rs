@@ -14,6 +14,7 @@
 //! [`StateMachine`] does), how a node is reached ([`Channels`]), or how the log is laid out on the disk (`covey-log`). Start
 //! reading at [`RaftGroups`].
 
+mod backlog;
 mod driver;
 mod failover;
 #[cfg(test)]
@@ -252,8 +253,8 @@ impl RaftGroups {
     }
 
     /// Proposes a command to the group on this node. Commands are submitted at the time of the call, in the order of
-    /// calls; dropping the future does not withdraw the command. A command may be committed although an earlier one has
-    /// failed; a [`Pipeline`] prevents that.
+    /// calls; dropping the future withdraws only a command of 16 KiB or more that waits for this node's disk or state machine. A command
+    /// may be committed although an earlier one has failed; a [`Pipeline`] prevents that.
     ///
     /// # Errors
     /// Resolves to [`ProposeError`] if this node does not lead, or the fate of the command is unknown.

@@ -8,6 +8,8 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use covey_log::segment::{self, Log, Record};
@@ -16,6 +18,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::task::spawn_blocking;
 
+use super::backlog::LogProgress;
 use super::raft::{DecodeError, Entry, LogId, Types, Vote, decode, decode_entry, encode, encode_entry};
 
 /// Bytes of entries from which an append request is full; a single larger entry is sent alone.
@@ -27,13 +30,19 @@ pub(super) struct LogStore {
     log: Log,
     view: segment::Group,
     group: u16,
+    progress: Arc<LogProgress>,
 }
 
 impl LogStore {
     /// Returns the view of `group` in the node's log.
     pub(super) fn new(log: Log, group: GroupId) -> Self {
         let view = log.group(group.get());
-        Self { log, view, group: group.get() }
+        Self { log, view, group: group.get(), progress: Arc::default() }
+    }
+
+    /// Returns the counters that this store and its clones update.
+    pub(super) fn progress(&self) -> Arc<LogProgress> {
+        Arc::clone(&self.progress)
     }
 
     /// Returns the last purged log id; `None` if nothing was purged.
@@ -127,6 +136,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
+            self.progress.committed.store(committed.index, Relaxed);
             self.submit_unwaited(Record::Committed { group: self.group, data: encode(&committed)? });
         }
         Ok(())
@@ -151,8 +161,11 @@ impl RaftLogStorage<Types> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         };
+        let (progress, bytes) = (self.progress(), encoded.iter().map(|entry| entry.len() as u64).sum());
+        progress.appended.fetch_add(bytes, Relaxed);
         let record = Record::Entries { group: self.group, first_index, entries: encoded };
         let done = Box::new(move |result: Result<(), segment::Error>| {
+            progress.synced.send_modify(|synced| *synced += bytes);
             callback.io_completed(result.map_err(io::Error::other));
         });
         self.log.submit_from_task(vec![record], done);

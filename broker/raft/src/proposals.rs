@@ -14,8 +14,12 @@ use openraft::errors::{ClientWriteError, ForwardToLeader};
 use tokio::sync::{mpsc, oneshot};
 
 use super::RaftGroups;
+use super::backlog::Backlog;
 use super::raft::{Answer, Command, LeaderId, Raft, Written};
 use super::types::{ProposeError, Response};
+
+/// Bytes from which a command is left out if its caller gives up while it waits for the backlog.
+const LARGE_COMMAND: usize = 16 << 10;
 
 /// Proposes commands that do not wait for each other, in one term of this node as the leader of a group.
 ///
@@ -68,9 +72,15 @@ impl Pipeline {
     }
 }
 
-/// Proposes commands one after the other.
-pub(super) async fn run(raft: Raft, mut queue: mpsc::UnboundedReceiver<Proposal>) {
-    while let Some(Proposal { command, pipeline, answer }) = queue.recv().await {
+/// Proposes commands one after the other, while the backlog has room.
+pub(super) async fn run(raft: Raft, backlog: Arc<Backlog>, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+    while let Some(Proposal { command, pipeline, mut answer }) = queue.recv().await {
+        tokio::select! {
+            biased;
+            () = backlog.room() => {}
+            // Its caller has timed out and may propose it again. The commands of a pipeline must have no gap.
+            () = answer.closed(), if pipeline.is_none() && command.len() >= LARGE_COMMAND => continue,
+        }
         let is_running = if let Some(pipeline) = pipeline {
             write_in(&raft, pipeline, command, answer).await
         } else {

@@ -56,11 +56,12 @@ impl RaftGroups {
         // The first request may come long after the stream was opened; the response headers must not wait for it.
         let replies = futures::stream::once(async move {
             let Some(first) = requests.next().await else { return futures::stream::empty().boxed() };
-            let opened = first.and_then(|first| {
+            let opened = async {
+                let first = first?;
                 let group = this.served(first.to, first.group)?;
-                server::append(&group, &first, requests)
-            });
-            opened.unwrap_or_else(|status| futures::stream::iter([Err(status)]).boxed())
+                server::append(&group, &first, requests).await
+            };
+            opened.await.unwrap_or_else(|status| futures::stream::iter([Err(status)]).boxed())
         });
         replies.flatten().boxed()
     }

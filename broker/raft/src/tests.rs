@@ -2,15 +2,19 @@
 
 use std::path::Path;
 
+use covey_contract::proto;
 use covey_log::segment::{self, Record};
 use covey_types::Ordinal;
+use futures::StreamExt as _;
 use futures::future::pending;
 use openraft::EntryPayload;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
 use super::*;
-use crate::raft::{Append, Entry, LeaderId, LogId, StoredMembership, Vote, encode, encode_entry};
+use crate::raft::{
+    Append, Command, Entry, LeaderId, LogId, StoredMembership, Vote, encode, encode_append, encode_entry,
+};
 use crate::state_store::{Applied, Step};
 
 const GROUP: GroupId = GroupId::META;
@@ -113,6 +117,32 @@ async fn uncommitted_entries_do_not_pin_the_log_after_a_heartbeat_with_a_later_c
     let is_free = || log.pinned(MAX_LOG_BEHIND).iter().all(|pin| pin.group != GROUP.get());
     eventually("the entries hold their segment", is_free).await;
     assert_eq!(log.group(GROUP.get()).read(0..u64::MAX, usize::MAX).unwrap().len(), 2);
+    replica.stop().await;
+    log.close();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_engine_keeps_nothing_of_the_streams_that_its_leader_has_given_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open_log(dir.path());
+    let replica = start(dir.path(), &log).await;
+    let (unblock, blocked) = std::sync::mpsc::channel::<()>();
+    let engine = replica.group(GROUP).unwrap().raft.clone();
+    #[expect(clippy::disallowed_methods, reason = "the test blocks this task alone")]
+    let block = move |_: &_| _ = tokio::task::block_in_place(|| blocked.recv());
+    engine.external_request(block).await.unwrap();
+
+    let entry = openraft::Entry { log_id: id(1, 0), payload: EntryPayload::Normal(Command(vec![0; 1000].into())) };
+    let vote = Vote::new_committed(1, LEADER);
+    let payload =
+        encode_append(&Append { vote, prev_log_id: None, leader_commit: None, entries: vec![entry] }).unwrap();
+    let request =
+        proto::RaftRequest { group: GROUP.get().into(), to: 1, payload: payload.clone(), ..Default::default() };
+    let mut answers = replica.serve_append(futures::stream::iter([Ok(request)]).boxed());
+    assert!(tokio::time::timeout(Duration::from_millis(200), answers.next()).await.is_err());
+    drop(answers);
+    assert!(payload.is_unique());
+    drop((unblock, engine));
     replica.stop().await;
     log.close();
 }

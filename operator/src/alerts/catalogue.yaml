@@ -893,7 +893,7 @@ alerts:
   meaning: Every acknowledgement waits for an fsync on a majority of disks. A slow disk delays the groups that the broker leads, and can cause elections.
   steps:
   - check the storage class and its burst limits, and other writers on the same machine
-  - one slow disk in three is tolerated, two are not
+  - one slow disk in three is tolerated, two are not; the groups that its broker leads write no more bytes than it does
   avoid: Do not use network file systems for the data volume.
   clients: Acknowledgements at QoS 1 and 2 are late, and so are new connections. If two of three disks are slow, all of them are.
   resolved: The panel "fsync p99" is below {raise} s.

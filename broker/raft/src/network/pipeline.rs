@@ -32,11 +32,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::super::raft::{Append, LogId, Types, encode_append};
+use super::super::raft::{Append, LogId, Types, command_len, encode_append};
 use super::client::{failed, read_reply};
 
 /// Most unanswered requests of one stream.
 const WINDOW: usize = 16;
+/// Bytes of their commands from which on no further request is sent. One entry can be as large as the largest packet.
+const WINDOW_BYTES: usize = 16 << 20;
 
 /// An answer of the follower, or the error that ends the stream.
 pub(super) type Appended = Result<StreamAppendResult<Types>, RPCError<Types>>;
@@ -47,6 +49,8 @@ struct Sent {
     at: Instant,
     /// End of the follower's log after it has taken the request.
     end: Option<LogId>,
+    /// Bytes of its commands.
+    bytes: usize,
 }
 
 /// State that both directions of a stream share.
@@ -163,7 +167,8 @@ impl Stream for Outgoing {
         let request = {
             let mut state = this.window.state.lock();
             state.waker = Some(context.waker().clone());
-            let full = state.handing_over || state.unanswered.len() >= WINDOW;
+            let bytes: usize = state.unanswered.iter().map(|sent| sent.bytes).sum();
+            let full = state.handing_over || state.unanswered.len() >= WINDOW || bytes >= WINDOW_BYTES;
             let Some(input) = &mut state.input else { return Poll::Ready(None) };
             if full {
                 return Poll::Pending;
@@ -177,7 +182,8 @@ impl Stream for Outgoing {
                 }
             };
             let end = request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id));
-            state.unanswered.push_back(Sent { at: Instant::now(), end });
+            let bytes = request.entries.iter().map(command_len).sum();
+            state.unanswered.push_back(Sent { at: Instant::now(), end, bytes });
             request
         };
         this.has_begun = true;
@@ -234,7 +240,7 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
-    use super::super::super::raft::{LeaderId, encode};
+    use super::super::super::raft::{Command, LeaderId, encode};
     use super::*;
 
     fn id(index: u64) -> LogId {
@@ -354,6 +360,18 @@ mod tests {
         line.replies.send(Err(Status::unavailable("gone"))).unwrap();
         assert!(line.incoming.next().await.unwrap().is_err());
         assert!(line.requests.is_closed());
+    }
+
+    #[tokio::test]
+    async fn the_window_takes_few_large_entries() {
+        let mut line = line();
+        for index in 0..2 {
+            let mut large = request(index, Some(index + 1));
+            large.entries[0].payload = EntryPayload::Normal(Command(vec![0; WINDOW_BYTES / 2].into()));
+            line.sent(large);
+        }
+        line.requests.send(request(2, Some(3))).unwrap();
+        assert!(line.outgoing.next().now_or_never().is_none());
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Answers the Raft requests of other nodes. The node's gRPC service calls it after the peer was authenticated.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use covey_contract::proto;
@@ -64,7 +65,7 @@ pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -
 }
 
 /// Handles the entries or heartbeats of one group, in the order of the stream; ends at the first error.
-pub(in super::super) fn append<S>(
+pub(in super::super) async fn append<S>(
     group: &Group,
     first: &proto::RaftRequest,
     rest: S,
@@ -72,11 +73,18 @@ pub(in super::super) fn append<S>(
 where
     S: Stream<Item = Result<proto::RaftRequest, Status>> + Send + Unpin + 'static,
 {
+    // A leader without an answer sends its entries again on a new stream. The engine's queue keeps those of the former one.
+    group.raft.with_raft_state(|_| ()).await.map_err(|error| stopped(&error))?;
     let (id, to) = (first.group, first.to);
     let first = decode_append(&first.payload).map_err(|error| malformed(&error))?;
     let rest = rest.map(move |request| decode_next(request, id, to)).take_while(|request| ready(request.is_some()));
     let rest = rest.filter_map(ready);
-    let input = futures::stream::iter([first]).chain(rest);
+    let has_entries = Arc::new(AtomicBool::new(false));
+    let note_entries = {
+        let has_entries = Arc::clone(&has_entries);
+        move |request: &Append| _ = has_entries.fetch_or(!request.entries.is_empty(), Relaxed)
+    };
+    let input = futures::stream::iter([first]).chain(rest).inspect(note_entries);
     let output = group.raft.stream_append(input.boxed());
     // Not the group: the state store is closed when nobody uses it, and the stream ends only with its connection.
     let heard = Arc::clone(&group.heard);
@@ -87,7 +95,18 @@ where
         }
         reply(&result)
     };
-    Ok(output.map(answer).boxed())
+    // The answers wait, and not the requests: unread ones would use up the window of the connection, which heartbeats share.
+    let backlog = Arc::clone(&group.backlog);
+    let when_room = move |answer| {
+        let room = has_entries.load(Relaxed).then(|| Arc::clone(&backlog));
+        async move {
+            if let Some(backlog) = room {
+                backlog.room().await;
+            }
+            answer
+        }
+    };
+    Ok(output.map(answer).then(when_room).boxed())
 }
 
 fn decode_next(request: Result<proto::RaftRequest, Status>, group: u32, to: u64) -> Option<Append> {

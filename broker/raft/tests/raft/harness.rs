@@ -49,7 +49,11 @@ pub(crate) struct Contents {
 pub(crate) struct ListMachine {
     seen: BTreeSet<(u32, u32)>,
     contents: Arc<Mutex<Contents>>,
+    pause: Pause,
 }
+
+/// Blocks the threads that pass it while a test holds the lock for writing.
+pub(crate) type Pause = Arc<tokio::sync::RwLock<()>>;
 
 pub(crate) fn command(client: u32, sequence: u32, padding: usize) -> Bytes {
     [&client.to_be_bytes()[..], &sequence.to_be_bytes(), &vec![b'x'; padding]].concat().into()
@@ -61,6 +65,10 @@ pub(crate) fn parse(mut command: &[u8]) -> (u32, u32) {
 
 impl StateMachine for ListMachine {
     fn apply(&mut self, index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
+        if self.pause.try_read().is_err() {
+            #[expect(clippy::disallowed_methods, reason = "the test blocks this task alone")]
+            tokio::task::block_in_place(|| drop(self.pause.blocking_read()));
+        }
         let mut contents = self.contents.lock();
         contents.applies.push(index);
         let (client, sequence) = parse(command);
@@ -102,6 +110,10 @@ pub(crate) struct TestNode {
     pub(crate) cluster: RaftGroups,
     pub(crate) ordinal: u32,
     pub(crate) log: segment::Log,
+    /// Passed after each fsync of the log.
+    pub(crate) syncs: Pause,
+    /// Passed before each apply.
+    pub(crate) applies: Pause,
     contents: BTreeMap<GroupId, Arc<Mutex<Contents>>>,
     server: tokio::task::JoinHandle<()>,
     stop_server: CancellationToken,
@@ -195,11 +207,15 @@ impl TestCluster {
         let on_fatal = Arc::new(move |error: &segment::Error| fatal.lock().push(format!("log: {error:?}")));
         let mut options = segment::Options::new(on_fatal);
         options.segment_bytes = self.segment_bytes;
+        let (syncs, applies) = (Pause::default(), Pause::default());
+        let pause = Arc::clone(&syncs);
+        options.on_sync = Arc::new(move |_| drop(futures::executor::block_on(pause.read())));
         let (log, _recovered) = segment::Log::open(&dir.join("log"), options).unwrap();
         let contents: BTreeMap<GroupId, Arc<Mutex<Contents>>> =
             self.groups.iter().map(|group| (*group, Arc::default())).collect();
         let machines = contents.iter().map(|(group, contents)| {
-            let machine = ListMachine { seen: BTreeSet::new(), contents: Arc::clone(contents) };
+            let machine =
+                ListMachine { seen: BTreeSet::new(), contents: Arc::clone(contents), pause: Arc::clone(&applies) };
             (*group, Box::new(machine) as Box<dyn StateMachine>)
         });
         let (fatal, failed) = (Arc::clone(&self.fatal), Arc::clone(&self.fatal));
@@ -232,7 +248,7 @@ impl TestCluster {
                 () = stopped => (),
             }
         });
-        self.nodes.insert(id, TestNode { cluster, ordinal, log, contents, server, stop_server });
+        self.nodes.insert(id, TestNode { cluster, ordinal, log, syncs, applies, contents, server, stop_server });
         Ok(())
     }
 

@@ -7,6 +7,7 @@
     reason = "a test that cannot go on fails here"
 )]
 
+mod backlog;
 mod faults;
 mod harness;
 mod lifecycle;

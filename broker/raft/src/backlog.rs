@@ -1,0 +1,68 @@
+//! Bounds the bytes of a group's entries that this node has appended, but has not synced or not applied (docs/adr/0040-backlog.md).
+//!
+//! A majority commits without the slowest replica, even if that is the leader, and openraft bounds its own queues only by count. So
+//! after every [`STEP_BYTES`] of entries the group waits until it has completed the step before. A leader then proposes nothing, and a
+//! follower holds its answers back.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use tokio::sync::{Mutex, watch};
+use tokio_util::sync::CancellationToken;
+
+/// Bytes of entries between two waits. A replica can be two steps behind.
+const STEP_BYTES: u64 = 8 << 20;
+
+/// How far the log of a group has come since the start. The log store updates it.
+#[derive(Debug, Default)]
+pub(super) struct LogProgress {
+    /// Bytes of all appended entries.
+    pub(super) appended: AtomicU64,
+    /// The part of `appended` that the writer has finished.
+    pub(super) synced: watch::Sender<u64>,
+    /// Highest index that this node knows as committed.
+    pub(super) committed: AtomicU64,
+}
+
+/// The [`LogProgress`] at the end of a step.
+#[derive(Debug, Default, Clone, Copy)]
+struct Step {
+    appended: u64,
+    /// Later entries are not awaited: their commit may need further entries.
+    committed: u64,
+}
+
+/// The entries of a group that wait for the disk or for the state machine.
+#[derive(Debug)]
+pub(super) struct Backlog {
+    log: Arc<LogProgress>,
+    /// Applied log index.
+    applied: watch::Receiver<u64>,
+    /// Ends all waits.
+    stop: CancellationToken,
+    /// The last step that has ended.
+    step: Mutex<Step>,
+}
+
+impl Backlog {
+    pub(super) fn new(log: Arc<LogProgress>, applied: watch::Receiver<u64>, stop: CancellationToken) -> Self {
+        Self { log, applied, stop, step: Mutex::default() }
+    }
+
+    /// Waits until the group may take further entries, or the node stops. Cancel safe.
+    pub(super) async fn room(&self) {
+        let mut step = self.step.lock().await;
+        let now = Step { appended: self.log.appended.load(Relaxed), committed: self.log.committed.load(Relaxed) };
+        if now.appended - step.appended >= STEP_BYTES {
+            // Boxed, since the caller's future is moved for every entry.
+            Box::pin(self.stop.run_until_cancelled(self.complete(*step))).await;
+            *step = now;
+        }
+    }
+
+    /// Waits until the entries of a step are synced, and applied as far as they were committed. An error means that the group has ended.
+    async fn complete(&self, step: Step) {
+        drop(self.log.synced.subscribe().wait_for(|synced| *synced >= step.appended).await);
+        drop(self.applied.clone().wait_for(|applied| *applied >= step.committed).await);
+    }
+}
