@@ -33,8 +33,8 @@ const LINGER: Duration = Duration::from_secs(1);
 /// Time for which the close waits for the end of the session, which may take an election.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes that are read before CONNECT is complete or has room in the budget. Most CONNECTs are smaller.
-pub(super) const FIRST_READ: usize = 1024;
+/// Bytes that are read before CONNECT is complete or has room in the budget. Most CONNECTs are smaller, also with a token.
+pub(super) const FIRST_READ: usize = 4096;
 /// User properties of one message; each takes 64 bytes besides its text.
 const USER_PROPERTIES_MAX: usize = 256;
 
@@ -60,9 +60,9 @@ impl Input {
         Self { decoder, bytes: BytesMut::new(), limit: FIRST_READ, max_packet_size: limit }
     }
 
-    /// Returns the size in bytes of the first packet if it exceeds the bytes that may be buffered.
+    /// Returns the size in bytes of the first packet if it has filled the bytes that may be buffered. The decoder has accepted its size by then.
     pub(super) fn wants(&self) -> Option<usize> {
-        Decoder::announced(&self.bytes).filter(|size| *size > self.limit)
+        Decoder::announced(&self.bytes).filter(|size| *size > self.limit && self.bytes.len() >= self.limit)
     }
 
     /// Allows a first packet of `size` bytes.

@@ -12,6 +12,7 @@ pub(crate) mod certificate;
 mod certificate_names;
 mod proxy;
 mod tickets;
+mod tls;
 mod transport;
 mod web_socket;
 

@@ -11,13 +11,13 @@ use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite;
 use tokio_util::either::Either;
 use tracing::debug;
 
 use super::certificate::Certificate;
 use super::proxy;
+use super::tls::{Socket, Tls};
 use super::web_socket::{self, WebSocket};
 use crate::connection::{self, Arrival, Context, Guard, Rejected};
 use crate::session::Sessions;
@@ -36,7 +36,7 @@ pub struct Transport {
     pub proxies: Vec<Block>,
 }
 
-type Channel<IO> = Either<IO, Box<TlsStream<IO>>>;
+type Channel<IO> = Either<IO, Box<Tls<IO>>>;
 type Stream<IO> = Either<Channel<IO>, Box<WebSocket<Channel<IO>>>>;
 
 /// Why a socket did not become a stream of packets.
@@ -139,7 +139,8 @@ impl Transport {
         let channel = match &self.certificate {
             None => Channel::Left(socket),
             Some(certificate) => {
-                let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(Refused::Tls)?;
+                let begun =
+                    LazyConfigAcceptor::new(Acceptor::default(), Socket::new(socket)).await.map_err(Refused::Tls)?;
                 let material =
                     certificate.material(begun.client_hello().server_name()).ok_or(Refused::NoCertificate)?;
                 let config = Arc::clone(&material.config);
@@ -147,7 +148,7 @@ impl Transport {
                 let accepted = accepting.await.map_err(Refused::Tls)?;
                 let chain = accepted.get_ref().1.peer_certificates();
                 arrival.certificate = chain.map(|chain| certificate.track(chain, &material));
-                Channel::Right(Box::new(accepted))
+                Channel::Right(Box::new(Tls::new(accepted)))
             }
         };
         match &self.web_socket {

@@ -62,9 +62,9 @@ async fn only_the_right_answer_to_a_challenge_opens_a_session_4_12_0_4() {
         (auth(AGAIN, "secret"), ReasonCode::ProtocolError),
         (auth_by("OTHER", CONTINUE, "secret"), ReasonCode::ProtocolError),
         (Packet::Publish(publish(QoS::AtMostOnce, 0)), ReasonCode::ProtocolError),
-        (auth(CONTINUE, &"x".repeat(2000)), ReasonCode::PacketTooLarge),
+        (auth(CONTINUE, &"x".repeat(5000)), ReasonCode::PacketTooLarge),
     ] {
-        let bench = Bench::new();
+        let bench = Bench::with(Limits { max_packet_size: 8192, ..limits() });
         let mut client = challenged(&bench).await;
         client.send(answer).await;
         assert_eq!(client.connack().await.reason, code);

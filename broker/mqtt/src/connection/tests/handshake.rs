@@ -363,13 +363,30 @@ async fn a_connect_over_its_limit_is_refused_before_it_has_come() {
     }
 }
 
+fn bench_for_large_connects(connect_bytes_max: usize) -> Bench {
+    Bench::with(Limits { max_packet_size: 8192, connect_size_max: 6000, connect_bytes_max, ..limits() })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connect_that_is_only_announced_takes_nothing_of_the_budget() {
+    let bench = bench_for_large_connects(6000);
+    let (mut oversized, mut announced, mut client) = (bench.socket(V5), bench.socket(V5), bench.socket(V5));
+    oversized.send_bytes(&[0x10, 0xff, 0xff, 0xff, 0x7f]).await;
+    announced.send_bytes(&large(V5, 5000)[..10]).await;
+    sleep(SECOND).await;
+    let began = tokio::time::Instant::now();
+    client.send_bytes(&large(V5, 5000)).await;
+    assert_eq!(client.connack().await.reason, ReasonCode::BadUserNameOrPassword);
+    assert!(began.elapsed() < SECOND);
+}
+
 #[tokio::test(start_paused = true)]
 async fn large_connects_share_one_budget_and_small_ones_do_not_need_it() {
-    let bench = Bench::new();
-    let hello = large(V5, 2500);
+    let bench = bench_for_large_connects(12_000);
+    let hello = large(V5, 5000);
     let (mut first, mut second, mut third) = (bench.socket(V5), bench.socket(V5), bench.socket(V5));
     for client in [&mut first, &mut second] {
-        client.send_bytes(&hello[..2000]).await;
+        client.send_bytes(&hello[..4500]).await;
     }
     sleep(SECOND).await;
     third.send_bytes(&hello).await;
@@ -377,15 +394,15 @@ async fn large_connects_share_one_budget_and_small_ones_do_not_need_it() {
     bench.connect(V5).await;
     drop(first);
     assert_eq!(third.connack().await.reason, ReasonCode::BadUserNameOrPassword);
-    second.send_bytes(&hello[2000..]).await;
+    second.send_bytes(&hello[4500..]).await;
     assert_eq!(second.connack().await.reason, ReasonCode::BadUserNameOrPassword);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_connect_that_gets_no_room_in_time_is_counted_as_overload() {
-    let bench = Bench::with(Limits { connect_bytes_max: 2000, ..limits() });
+    let bench = bench_for_large_connects(4500);
     let mut client = bench.socket(V5);
-    client.send_bytes(&large(V5, 2500)).await;
+    client.send_bytes(&large(V5, 5000)).await;
     assert_eq!(client.expect_close().await, 10 * SECOND);
     assert_eq!(bench.counts.all(), [Count::Rejected(Rejected::Overload)]);
 }

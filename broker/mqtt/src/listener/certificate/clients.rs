@@ -17,7 +17,7 @@ use crate::listener::certificate_names;
 /// The certificate that a client has presented, and that the listener has accepted.
 #[derive(Debug)]
 pub(crate) struct ClientCertificate {
-    /// The client's own certificate first. rustls accepts no chain above 64 KiB.
+    /// The client's own certificate first. It has at most 16 KiB.
     chain: Box<[CertificateDer<'static>]>,
     refusal: OnceLock<String>,
 }

@@ -5,6 +5,7 @@
 
 mod clients;
 mod revocation;
+mod short_chains;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 pub(crate) use self::clients::ClientCertificate;
 use self::clients::{Clients, Trust};
 use self::revocation::Lists;
+use self::short_chains::ShortChains;
 use super::tickets::Tickets;
 
 /// Interval between reads of the folder.
@@ -333,7 +335,7 @@ impl Files {
         if client_auth == ClientAuth::Optional {
             builder = builder.allow_unauthenticated();
         }
-        Ok(builder.build()?)
+        Ok(Arc::new(ShortChains(builder.build()?)))
     }
 }
 

@@ -4,7 +4,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer, KeyIdMethod, KeyPair,
     KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
-use rustls::{ClientConfig, HandshakeKind};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, HandshakeKind, SignatureScheme};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -184,6 +185,21 @@ async fn a_session_of_another_listener_stands_for_no_certificate() {
         assert_eq!(connect(&open_to_all, &client).await.unwrap(), HandshakeKind::Resumed);
     }
     assert!(connect(&strict, &client).await.is_err());
+}
+
+#[tokio::test]
+async fn a_chain_that_is_padded_is_refused() {
+    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+    authority.write(&folder, 2999);
+    std::fs::write(folder.path().join(names::CLIENT_CA), &authority.pem).unwrap();
+    let (listener, mut client) = (open(&folder, ClientAuth::Required), ClientConfig::clone(&authority.client(Some(1))));
+    let own = client.client_auth_cert_resolver.resolve(&[], &[SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
+    for (padding, bytes, is_admitted) in [(16, 900, true), (17, 0, false), (1, 16 << 10, false)] {
+        let mut padded = CertifiedKey::clone(&own);
+        padded.cert.resize(1 + padding, vec![0; bytes].into());
+        client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(padded));
+        assert_eq!(connect(&listener, &Arc::new(client.clone())).await.is_ok(), is_admitted, "{padding}");
+    }
 }
 
 #[tokio::test]

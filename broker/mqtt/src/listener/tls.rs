@@ -1,0 +1,174 @@
+//! A TLS stream that bounds what a client can send without any plaintext.
+//!
+//! rustls buffers up to 64 KiB of an unfinished handshake message, also after the handshake, and derives a key for each
+//! `KeyUpdate` of 27 bytes. The limits of a connection see neither, since they count plaintext.
+
+use std::io::{self, IoSlice, Read as _};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::server::TlsStream;
+
+/// Bytes of the largest record (RFC 5246, 6.2.3). No more are read between two pieces of plaintext.
+const MAX_RECORD: usize = 5 + (1 << 14) + 2048;
+/// Most bytes that are read for the handshake. That includes the first record of data, if it follows at once.
+const MAX_HANDSHAKE: usize = 2 * MAX_RECORD;
+/// Most bytes of one read. rustls keeps those behind a record.
+const READ_BYTES: usize = 4 << 10;
+/// Bytes after which other tasks get their turn.
+const TURN_BYTES: usize = 32 << 10;
+
+/// The socket below TLS.
+#[derive(Debug)]
+pub(super) struct Socket<IO> {
+    io: IO,
+    /// Bytes that may be read until the next plaintext.
+    allowed: usize,
+    /// Bytes that were read since the task has last waited or yielded here.
+    in_turn: usize,
+}
+
+/// A stream whose handshake is complete.
+#[derive(Debug)]
+pub(super) struct Tls<IO>(TlsStream<Socket<IO>>);
+
+impl<IO> Socket<IO> {
+    pub(super) fn new(io: IO) -> Self {
+        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0 }
+    }
+}
+
+impl<IO> Tls<IO> {
+    pub(super) fn new(mut accepted: TlsStream<Socket<IO>>) -> Self {
+        accepted.get_mut().0.allowed = MAX_RECORD;
+        Self(accepted)
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for Socket<IO> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.allowed == 0 {
+            let reason = "the client sent too many bytes of tls without data";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)));
+        }
+        let in_turn = std::mem::take(&mut self.in_turn);
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(READ_BYTES)));
+        ready!(Pin::new(&mut self.io).poll_read(cx, &mut part))?;
+        let read = part.filled().len();
+        buf.advance(read);
+        self.allowed = self.allowed.saturating_sub(read);
+        self.in_turn = in_turn + read;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tls<IO> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let socket = self.0.get_mut().0;
+        if socket.in_turn >= TURN_BYTES {
+            socket.in_turn = 0;
+            // Its first poll is pending, and wakes the task after the runtime has looked at the other sockets.
+            ready!(pin!(tokio::task::yield_now()).poll(cx));
+        }
+        // Not the `poll_read` of the stream, which goes on to read further records from the socket.
+        if ready!(Pin::new(&mut self.0).poll_fill_buf(cx))?.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        let (socket, session) = self.0.get_mut();
+        socket.allowed = MAX_RECORD;
+        let read = session.reader().read(buf.initialize_unfilled())?;
+        buf.advance(read);
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Implements [`AsyncWrite`] by a field.
+macro_rules! write_to {
+    ($wrapper:ident, $field:tt) => {
+        impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for $wrapper<IO> {
+            fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+                Pin::new(&mut self.$field).poll_write(cx, buf)
+            }
+
+            fn poll_write_vectored(
+                mut self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                bufs: &[IoSlice<'_>],
+            ) -> Poll<io::Result<usize>> {
+                Pin::new(&mut self.$field).poll_write_vectored(cx, bufs)
+            }
+
+            fn is_write_vectored(&self) -> bool {
+                self.$field.is_write_vectored()
+            }
+
+            fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                Pin::new(&mut self.$field).poll_flush(cx)
+            }
+
+            fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                Pin::new(&mut self.$field).poll_shutdown(cx)
+            }
+        }
+    };
+}
+
+write_to!(Socket, io);
+write_to!(Tls, 0);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+    use futures::FutureExt as _;
+    use rustls::{ClientConfig, ConnectionTrafficSecrets};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+    use tokio_rustls::{TlsAcceptor, TlsConnector, client};
+
+    use super::*;
+    use crate::listener::certificate::tests::trusted;
+
+    async fn connected() -> (client::TlsStream<DuplexStream>, Tls<DuplexStream>) {
+        let ((certificate, client), (near, far)) = (trusted(), duplex(1 << 20));
+        let mut client = ClientConfig::clone(&client);
+        client.enable_secret_extraction = true;
+        let acceptor = TlsAcceptor::from(Arc::clone(&certificate.material(None).unwrap().config));
+        let dialling = TlsConnector::from(Arc::new(client)).connect("broker".try_into().unwrap(), near);
+        let (client, server) = tokio::join!(dialling, acceptor.accept(Socket::new(far)));
+        (client.unwrap(), Tls::new(server.unwrap()))
+    }
+
+    #[tokio::test]
+    async fn full_records_pass_and_other_tasks_run_between_them() {
+        let (mut client, mut server) = connected().await;
+        client.write_all(&vec![7; 200_000]).await.unwrap();
+        client.flush().await.unwrap();
+        let mut all = vec![0; 200_000];
+        let mut reading = pin!(server.read_exact(&mut all));
+        assert!(reading.as_mut().now_or_never().is_none(), "it has read everything in one turn");
+        assert_eq!(reading.await.unwrap(), 200_000);
+    }
+
+    #[tokio::test]
+    async fn a_handshake_message_without_end_fails_the_stream_after_the_size_of_a_record() {
+        let (client, mut server) = connected().await;
+        let (mut socket, session) = client.into_inner();
+        let (first, ConnectionTrafficSecrets::Aes256Gcm { key, iv }) = session.dangerous_extract_secrets().unwrap().tx
+        else {
+            panic!("another cipher");
+        };
+        let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).unwrap());
+        // Records of TLS 1.3 with 8,000 bytes each of a KeyUpdate that announces 65,535 (RFC 8446, 5.2).
+        for sequence in first..first + 4 {
+            let mut record = [&[24, 0, 0xff, 0xff][..], &[0; 7996], &[22]].concat();
+            let header = [[23, 3, 3].as_slice(), &8017_u16.to_be_bytes()].concat();
+            let nonce = rustls::crypto::cipher::Nonce::new(&iv, sequence).0;
+            key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(&header), &mut record).unwrap();
+            socket.write_all(&[header, record].concat()).await.unwrap();
+        }
+        let error = server.read_u8().now_or_never().expect("the stream waits for the rest").unwrap_err();
+        assert!(error.to_string().contains("without data"), "{error}");
+    }
+}
