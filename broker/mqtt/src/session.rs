@@ -22,6 +22,11 @@ use crate::budget::{Backlog, Room};
 /// durable session. Several lists have it on its way into the log.
 pub const REQUESTED_FILTER_BYTES: usize = 128;
 
+/// Returns the bytes of memory that a PUBREC or PUBREL of a client is charged until its session has answered.
+pub fn exchange_bytes(client_id: &str) -> usize {
+    client_id.len() + 256
+}
+
 /// Request of an authenticated client to open its session.
 #[derive(Debug, Clone)]
 pub struct ConnectRequest {

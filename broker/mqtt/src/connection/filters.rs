@@ -81,16 +81,6 @@ impl Filters {
     pub(super) fn to_vec(&self) -> Vec<(MqttStr, QoS)> {
         self.requested.iter().map(|(filter, requested)| (filter.clone(), requested.qos)).collect()
     }
-
-    /// Removes and returns the filters that are not allowed.
-    pub(super) fn revoke(&mut self, is_allowed: impl Fn(&MqttStr, QoS) -> bool) -> Vec<MqttStr> {
-        let revoked = self.requested.iter().filter(|(filter, requested)| !is_allowed(filter, requested.qos));
-        let revoked: Vec<MqttStr> = revoked.map(|(filter, _)| filter.clone()).collect();
-        for filter in &revoked {
-            self.remove(filter);
-        }
-        revoked
-    }
 }
 
 #[cfg(test)]
@@ -113,7 +103,7 @@ mod tests {
         assert!(filters.has_room_for(&text(1, "a"), 1000));
         filters.remove(&share(1));
         assert!(filters.has_room_for(&share(SHARED_MAX), 1000));
-        filters.revoke(|_, _| false);
+        filters.to_vec().iter().for_each(|(filter, _)| filters.remove(filter));
         assert_eq!(filters.shared, 0);
     }
 
@@ -128,7 +118,7 @@ mod tests {
         filters.note_answer(&texts[0], false);
         filters.remove(&texts[1]);
         filters.note_answer(&texts[1], true);
-        filters.revoke(|filter, _| *filter != texts[2]);
+        filters.remove(&texts[2]);
         assert_eq!(filters.refused_bytes(), 0);
     }
 
@@ -147,7 +137,7 @@ mod tests {
         assert!(filters.has_room_for(&text(60_000, "d"), 1000) && !filters.has_room_for(&text(65_535, "d"), 1000));
         filters.remove(&text(65_535, "7"));
         filters.insert(text(65_535, "6"), QoS::AtLeastOnce);
-        assert_eq!(filters.revoke(|filter, qos| filter.len() > 8 && qos == QoS::AtMostOnce).len(), 4);
-        assert_eq!(filters.bytes, 13 * 65_535);
+        assert!(filters.to_vec().contains(&(text(65_535, "6"), QoS::AtLeastOnce)));
+        assert_eq!(filters.bytes, 3 * 8 + 14 * 65_535);
     }
 }

@@ -13,7 +13,7 @@ use super::guard::{Denied, Guard, Principal};
 use super::open::Connection;
 use super::packet_ids::Admission;
 use super::replies::{Order, Reply};
-use crate::session::{Ended, Message, Published, Session, Sessions};
+use crate::session::{Ended, Message, Published, Session, Sessions, exchange_bytes};
 
 /// Time after which a publisher is disconnected if there is no room for its message and no acknowledgement may say so. It sends
 /// the message again when it is back: until then it can take what is queued for it.
@@ -37,7 +37,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             Packet::PubRec(ack) => self.on_pubrec(&ack)?,
             Packet::PubRel(ack) => self.on_pubrel(ack.packet_id)?,
             Packet::PubComp(ack) => completed.push(self.on_pubcomp(ack.packet_id)?),
-            Packet::Subscribe(subscribe) => self.on_subscribe(&subscribe, size)?,
+            Packet::Subscribe(subscribe) => self.on_subscribe(subscribe, size)?,
             Packet::Unsubscribe(unsubscribe) => {
                 // A share gives the unacknowledged messages of a member that leaves to another member.
                 self.report_completed(completed);
@@ -152,14 +152,22 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Sends PUBREL once the session has committed that the PUBLISH is not sent again.
     pub(super) fn release_delivery(&mut self, id: PacketId) {
         let done = self.session.received(id);
-        self.replies.push(Order::Exchange, 0, done.map(move |known| Reply::PubRel(id, found(known))));
+        self.replies.push(
+            Order::Exchange,
+            exchange_bytes(&self.client_id),
+            done.map(move |known| Reply::PubRel(id, found(known))),
+        );
     }
 
     /// Handles PUBREL: the client frees the packet id of its QoS 2 publish ([MQTT-4.3.3-11]).
     fn on_pubrel(&mut self, id: PacketId) -> Result<(), Ending> {
         self.packet_ids.release(id)?;
         let done = self.session.release(id);
-        self.replies.push(Order::Exchange, 0, done.map(move |known| Reply::PubComp(id, found(known))));
+        self.replies.push(
+            Order::Exchange,
+            exchange_bytes(&self.client_id),
+            done.map(move |known| Reply::PubComp(id, found(known))),
+        );
         Ok(())
     }
 

@@ -81,7 +81,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.input.reserve_packet();
             self.memory.looks_without_room = 0;
         }
-        self.memory.charge.set(self.input.capacity() + self.output.copied() + self.replies.bytes());
+        self.memory
+            .charge
+            .set(self.input.capacity() + self.output.copied() + self.replies.bytes() + self.checks.bytes());
         if !is_behind {
             self.memory.looks_behind = 0;
         } else if node.is_exhausted() {

@@ -22,6 +22,7 @@
 mod aliases;
 mod arrival;
 mod auth;
+mod checks;
 mod close;
 mod connack;
 mod deliveries;

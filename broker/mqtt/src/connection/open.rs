@@ -23,6 +23,7 @@ use tracing::info;
 use super::Context;
 use super::aliases::{Aliases, SentAliases};
 use super::auth::Login;
+use super::checks::Checks;
 use super::close::{Closed, Ending};
 use super::deliveries::Deliveries;
 use super::denials::WillHead;
@@ -46,7 +47,7 @@ const EVENTS_PER_TURN: usize = 64;
 /// thread.
 const PACKETS_PER_TURN: usize = 64;
 /// Time after which a turn handles no further packet. A packet of a few bytes can match thousands of filters.
-const TURN: Duration = Duration::from_millis(1);
+pub(super) const TURN: Duration = Duration::from_millis(1);
 /// Unanswered requests other than publishes above which a client is not read.
 const HELD_REQUESTS_MAX: usize = 256;
 /// Duration of the timer while there is no deadline.
@@ -128,6 +129,8 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     pub(super) deliveries: Deliveries,
     /// Filters of the session.
     pub(super) filters: Filters,
+    /// Checks of filters that are left for the next turn.
+    pub(super) checks: Checks,
     /// Bytes read but not decoded.
     pub(super) input: Input,
     /// Its part in the budget of the node.
@@ -198,6 +201,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             packet_ids: PacketIds::default(),
             deliveries: Deliveries::new(parts.accepts.receive_maximum),
             filters,
+            checks: Checks::default(),
             input,
             memory: Memory::new(parts.backlog),
             events: parts.events,
@@ -346,7 +350,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         self.watch_held_publishes();
         self.charge_memory()?;
         // The write may have made room for packets that are buffered already: nothing else wakes the loop for them.
-        Ok(has_more && self.is_readable())
+        Ok(!self.checks.is_empty() || (has_more && self.is_readable()))
     }
 
     fn on_wake(&mut self, wake: Wake) -> Result<(), Ending> {
@@ -390,8 +394,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     fn handle_packets(&mut self, completed: &mut Vec<PacketId>) -> Result<bool, Ending> {
         let began = Instant::now();
+        self.continue_checks(began + TURN)?;
         for _ in 0..PACKETS_PER_TURN {
-            if !self.is_readable() {
+            if !self.checks.is_empty() || !self.is_readable() {
                 break;
             }
             let Some((packet, size)) = self.input.decode()? else { return Ok(false) };

@@ -2,18 +2,27 @@
 
 use std::sync::Arc;
 
-use covey_codec::ReasonCode;
+use covey_codec::{MqttStr, QoS, ReasonCode};
 use futures::FutureExt;
+use tokio::time::Instant;
 use tracing::info;
 
 use super::auth::Login;
 use super::close::{Closed, Ending};
 use super::denials::LOGGED_TOPIC;
 use super::guard::{Guard, Principal};
-use super::open::Connection;
+use super::open::{Connection, TURN};
 use super::pace::Pace;
 use super::replies::{Order, Reply};
 use crate::session::{Session, Sessions};
+
+/// A check of all subscriptions of a connection.
+#[derive(Debug)]
+pub(super) struct Revocation {
+    unchecked: Vec<(MqttStr, QoS)>,
+    /// Those that the rules do not allow.
+    revoked: Vec<MqttStr>,
+}
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Refreshes the principal and its subscriptions under the new rules, unless the client is banned or its certificate is
@@ -50,19 +59,41 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
     }
 
-    /// Removes the subscriptions that the rules do not allow.
+    /// Removes the subscriptions that the rules do not allow. That can take further turns, in which deliveries are checked.
     pub(super) fn revoke_subscriptions(&mut self) {
+        let revocation = Revocation { unchecked: self.filters.to_vec(), revoked: Vec::new() };
+        self.checks.revocation = None;
+        if self.checks.request.is_some() {
+            self.checks.revocation = Some(Box::new(revocation));
+        } else {
+            self.check_subscriptions(revocation, Instant::now() + TURN);
+        }
+    }
+
+    /// Checks the remaining subscriptions and removes the revoked ones. Keeps the check for the next turn if the time is over before.
+    pub(super) fn check_subscriptions(&mut self, mut revocation: Revocation, until: Instant) {
         let (principal, client_id) = (&self.principal, &self.client_id);
-        let in_part = self.context.limits.grants_in_part;
-        let revoked = self.filters.revoke(|filter, qos| {
-            principal.may_subscribe(client_id, filter, qos).is_ok()
-                || (in_part && principal.may_subscribe_in_part(client_id, filter, qos))
-        });
+        while let Some((filter, qos)) = revocation.unchecked.pop() {
+            let is_allowed = principal.may_subscribe(client_id, &filter, qos).is_ok()
+                || (self.context.limits.grants_in_part && principal.may_subscribe_in_part(client_id, &filter, qos));
+            if !is_allowed {
+                revocation.revoked.push(filter);
+            }
+            if Instant::now() >= until {
+                self.checks.revocation = Some(Box::new(revocation));
+                return;
+            }
+        }
+        self.remove_revoked(revocation.revoked);
+    }
+
+    fn remove_revoked(&mut self, revoked: Vec<MqttStr>) {
         let Some(first) = revoked.first() else { return };
         let filter: String = first.chars().take(LOGGED_TOPIC).collect();
         info!(count = revoked.len(), ?filter, "subscriptions revoked");
         self.record("subscribe", first, "the rules no longer allow it: the subscription was removed");
-        for _ in &revoked {
+        for filter in &revoked {
+            self.filters.remove(filter);
             self.context.observer.subscription_revoked();
         }
         let done = self.session.unsubscribe(revoked);

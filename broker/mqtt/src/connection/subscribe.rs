@@ -5,10 +5,11 @@ use covey_codec::packet::{Subscribe, Subscription as Wanted, Unsubscribe};
 use covey_codec::{MqttStr, ReasonCode};
 use covey_contract::access::OnDenial;
 use futures::FutureExt;
+use tokio::time::Instant;
 
 use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
-use super::open::Connection;
+use super::open::{Connection, TURN};
 use super::replies::{Order, Reply};
 use crate::session::{Session, Sessions, Subscription};
 
@@ -16,30 +17,65 @@ use crate::session::{Session, Sessions, Subscription};
 /// which may repeat one filter until it no longer fits into a log entry. Denied filters count too, since each is checked against the rules.
 const FILTERS_PER_PACKET: usize = 10_000;
 
+/// A SUBSCRIBE whose filters are being checked.
+#[derive(Debug)]
+pub(super) struct Request {
+    packet: Subscribe,
+    /// Bytes that it is charged.
+    size: usize,
+    /// For each filter that was checked, the reason code if it is refused.
+    refused: Vec<Option<ReasonCode>>,
+    /// The other filters that were checked.
+    admitted: Vec<Subscription>,
+    /// The first denial by the rules.
+    why: Option<Denied>,
+}
+
+impl Request {
+    pub(super) fn bytes(&self) -> usize {
+        self.size
+    }
+}
+
 impl<N: Sessions, G: Guard> Connection<N, G> {
-    pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe, size: usize) -> Result<(), Ending> {
-        let packet_id = subscribe.packet_id;
-        self.packet_ids.request(packet_id)?;
-        let size = self.admit_request(size, subscribe.subscriptions.len())?;
-        let identifier = subscribe.properties.subscription_identifier;
-        let (mut refused, mut why) = (Vec::with_capacity(subscribe.subscriptions.len()), None);
-        let mut admitted = Vec::with_capacity(subscribe.subscriptions.len());
-        for wanted in &subscribe.subscriptions {
-            let refusal = if refused.len() < self.max_filters_per_packet() {
-                self.refuse_subscription(wanted, &mut why)?
+    pub(super) fn on_subscribe(&mut self, packet: Subscribe, size: usize) -> Result<(), Ending> {
+        self.packet_ids.request(packet.packet_id)?;
+        let count = packet.subscriptions.len();
+        let size = self.admit_request(size, count)?;
+        let (refused, admitted) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        self.check_request(Request { packet, size, refused, admitted, why: None }, Instant::now() + TURN)
+    }
+
+    /// Checks the remaining filters and passes the request to the session. Keeps it for the next turn if the time is over before.
+    pub(super) fn check_request(&mut self, mut request: Request, until: Instant) -> Result<(), Ending> {
+        let identifier = request.packet.properties.subscription_identifier;
+        while let Some(wanted) = request.packet.subscriptions.get(request.refused.len()) {
+            let refusal = if request.refused.len() < self.max_filters_per_packet() {
+                self.refuse_subscription(wanted, &mut request.why)?
             } else {
                 Some(ReasonCode::QuotaExceeded)
             };
-            refused.push(refusal);
+            request.refused.push(refusal);
             if refusal.is_none() {
-                admitted.push(self.remember(wanted, identifier));
+                request.admitted.push(self.remember(wanted, identifier));
+            }
+            if request.refused.len() < request.packet.subscriptions.len() && Instant::now() >= until {
+                self.checks.request = Some(Box::new(request));
+                return Ok(());
             }
         }
+        self.pass_on(request);
+        Ok(())
+    }
+
+    /// Gives the admitted filters to the session, and queues the SUBACK.
+    fn pass_on(&mut self, Request { packet, size, refused, admitted, why }: Request) {
+        let packet_id = packet.packet_id;
         if admitted.is_empty() {
             let reply =
                 Reply::SubAck { packet_id, reasons: merge(refused, Vec::new()), denied: why, answers: Vec::new() };
             self.replies.push(Order::Subscription, size, std::future::ready(reply));
-            return Ok(());
+            return;
         }
         let filters: Vec<MqttStr> = admitted.iter().map(|admitted| admitted.filter.clone()).collect();
         let reply = self.session.subscribe(admitted).map(move |granted| {
@@ -47,7 +83,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             Reply::SubAck { packet_id, reasons: merge(refused, granted), denied: why, answers }
         });
         self.replies.push(Order::Subscription, size, reply);
-        Ok(())
     }
 
     fn max_filters_per_packet(&self) -> usize {

@@ -227,3 +227,47 @@ async fn the_filters_of_a_packet_above_its_limit_are_not_checked_against_the_rul
     client.send(subscribe(1, &vec![("denied", QoS::AtMostOnce); 10_001])).await;
     assert_eq!(client.suback().await.reasons[9_999..], [ReasonCode::NotAuthorized, ReasonCode::QuotaExceeded]);
 }
+
+/// Returns a bench on which a check takes a thousand comparisons.
+fn bench_with_many_rules() -> Bench {
+    let bench = Bench::with(Limits { max_packet_size: 1 << 20, max_subscriptions: 10_000, ..limits() });
+    (1000..2000).for_each(|number| bench.rules.deny(&format!("x{number}")));
+    bench
+}
+
+#[tokio::test]
+async fn a_long_subscribe_is_checked_in_turns_and_a_rule_that_changes_meanwhile_holds() {
+    let bench = bench_with_many_rules();
+    let mut client = bench.connect(V5).await;
+    let mut filters = vec![("x1999", QOS0); 10_000];
+    filters[0] = ("a", QOS0);
+    client.send_all([subscribe(1, &filters), unsubscribe(2, &["b"])]).await;
+    while !bench.counts.has(Count::SubscribeDenied) {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(bench.fake.calls(), [], "other tasks run before the last filter is checked");
+    bench.rules.deny("a");
+    assert_eq!(client.suback().await.reasons.len(), 10_000);
+    client.recv().await;
+    client.ping().await;
+    let calls = bench.fake.calls();
+    assert!(matches!(&calls[0], Call::Subscribe(all) if all.len() == 1));
+    assert!(calls[1..].contains(&Call::Unsubscribe(vec![text("a")])), "{calls:?}");
+}
+
+#[tokio::test]
+async fn the_subscriptions_of_a_large_session_are_checked_in_turns() {
+    let bench = bench_with_many_rules();
+    bench.fake.set(|state| {
+        state.present = true;
+        state.filters = (1999..11_999).map(|number| text(&format!("x{number}"))).collect();
+    });
+    let _client = bench.connect_with(Connect { clean_start: false, ..connect(V5) }).await;
+    let mut turns = 0;
+    while bench.fake.calls().is_empty() {
+        turns += 1;
+        tokio::task::yield_now().await;
+    }
+    assert!(turns > 3, "{turns} turns");
+    assert_eq!(bench.fake.calls(), [Call::Unsubscribe(vec![text("x1999")])]);
+}

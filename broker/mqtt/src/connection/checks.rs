@@ -1,0 +1,50 @@
+//! Checks of filters against the rules that take more than one turn.
+//!
+//! A packet or a session can have thousands of filters, and each is compared with all rules. No further packet of the client is
+//! handled until its checks are complete.
+
+use tokio::time::Instant;
+
+use super::close::Ending;
+use super::guard::Guard;
+use super::open::Connection;
+use super::rules::Revocation;
+use super::subscribe::Request;
+use crate::session::Sessions;
+
+/// The unfinished checks of a connection.
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    /// Of a SUBSCRIBE.
+    pub(super) request: Option<Box<Request>>,
+    /// Of all subscriptions, after the rules have changed or the session was resumed.
+    pub(super) revocation: Option<Box<Revocation>>,
+}
+
+impl Checks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.request.is_none() && self.revocation.is_none()
+    }
+
+    /// Returns the bytes that count in the node's budget.
+    pub(super) fn bytes(&self) -> usize {
+        self.request.as_deref().map_or(0, Request::bytes)
+    }
+}
+
+impl<N: Sessions, G: Guard> Connection<N, G> {
+    /// Goes on with the checks until they are complete or the time is over.
+    ///
+    /// # Errors
+    /// Returns the end of the connection if a rule that denies a filter asks for it.
+    pub(super) fn continue_checks(&mut self, until: Instant) -> Result<(), Ending> {
+        // The SUBSCRIBE first: the session has to get a filter before it is told to remove it.
+        if let Some(request) = self.checks.request.take() {
+            self.check_request(*request, until)?;
+        }
+        if let Some(revocation) = self.checks.revocation.take_if(|_| self.checks.request.is_none()) {
+            self.check_subscriptions(*revocation, until);
+        }
+        Ok(())
+    }
+}
