@@ -284,6 +284,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
 /// Starts the task of each shard's leader, which sleeps while another node leads the shard.
 fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal: &Fatal) {
     let wills = WillPublisher {
+        busy: tokio::sync::Mutex::default(),
         router: node.router.clone(),
         retained: node.retained.clone(),
         lease: node.lease.clone(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_core::shard::{Effect, Entry, Outcome};
-use covey_core::{meta, retained, shard};
+use covey_core::{Unreadable, meta, retained, shard};
 use covey_raft::{Rows, StateMachine, StoreError};
 use covey_types::{NodeId, Ordinal};
 use parking_lot::{Mutex, RwLock};
@@ -37,9 +37,15 @@ impl covey_core::Rows for RowsAdapter<'_> {
 
 type Stored<'a> = &'a mut dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>>;
 
-/// Returns all rows, or the first error.
-fn collect(rows: Stored<'_>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, StoreError> {
-    rows.map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec()))).collect()
+/// Passes rows to `restore` one at a time, so that they need not fit into memory together. Returns the first error of either.
+fn restore<T>(
+    rows: Stored<'_>,
+    restore: impl FnOnce(&mut dyn Iterator<Item = (Vec<u8>, Vec<u8>)>) -> Result<T, Unreadable>,
+) -> Result<T, StoreError> {
+    let mut failure = None;
+    let rows = rows.map_while(|row| row.map_err(|error| failure = Some(error)).ok());
+    let state = restore(&mut rows.map(|(key, value)| (key.to_vec(), value.to_vec())));
+    failure.map_or_else(|| state.map_err(unreadable), Err)
 }
 
 fn unreadable(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
@@ -128,12 +134,8 @@ impl StateMachine for ShardMachine {
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         // Bodies are read when they are sent, so that a backlog need not fit into memory.
-        let mut failure = None;
-        let rows = rows.map_while(|row| row.map_err(|error| failure = Some(error)).ok());
-        let but_bodies = rows.filter(|(key, _)| !shard::ShardState::is_body(key));
-        let state = shard::ShardState::restore(but_bodies.map(|(key, value)| (key.to_vec(), value.to_vec())));
-        failure.map_or(Ok(()), Err)?;
-        let state = state.map_err(unreadable)?;
+        let mut but_bodies = rows.filter(|row| !row.as_ref().is_ok_and(|(key, _)| shard::ShardState::is_body(key)));
+        let state = restore(&mut but_bodies, |rows| shard::ShardState::restore(rows))?;
         self.row_bytes = state.row_bytes();
         *self.replica.state.lock() = state;
         self.on_readable();
@@ -203,7 +205,7 @@ impl StateMachine for MetaMachine {
     }
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
-        let state = meta::MetaState::restore(collect(rows)?).map_err(unreadable)?;
+        let state = restore(rows, |rows| meta::MetaState::restore(rows))?;
         *self.replica.state.write() = state;
         self.has_changed = true;
         self.on_readable();
@@ -275,7 +277,7 @@ impl StateMachine for RetainedMachine {
     }
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
-        let state = retained::RetainedState::restore(self.0.limit, collect(rows)?).map_err(unreadable)?;
+        let state = restore(rows, |rows| retained::RetainedState::restore(self.0.limit, rows))?;
         self.0.follow(state.time());
         *self.0.state.write() = state;
         Ok(())

@@ -50,9 +50,12 @@ pub(super) fn member_bytes(client: &str) -> u64 {
 }
 
 impl Will {
+    /// Bytes of memory that a will takes besides its topic and its body.
+    pub const FIXED_BYTES: u64 = 192;
+
     /// Returns the bytes of memory that the will is charged.
     pub fn bytes(&self) -> u64 {
-        (self.topic.len() + self.body.len()) as u64
+        Self::FIXED_BYTES + (self.topic.len() + self.body.len()) as u64
     }
 }
 

@@ -3,10 +3,12 @@
 pub(crate) mod message;
 mod read_index;
 mod retained;
+mod retained_queue;
 mod route;
 mod will;
 
-pub(crate) use retained::{Job, Pace, Reading, RetainedMessages};
+pub(crate) use retained::{Pace, Reading, RetainedMessages};
+pub(crate) use retained_queue::Job;
 pub(crate) use route::{PendingAck, Router, Unrouted};
 pub(crate) use will::WillPublisher;
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! Retained messages, as this node writes and reads them. Writes are numbered per epoch, committed one batch at a time,
 //! and repeated until they have an outcome.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_core::retained::{Entry, MAX_WRITES, Message, Outcome, Write};
+use bytes::Bytes;
+use covey_core::retained::{Entry, Message, Outcome, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Position};
 use covey_mqtt::budget::Budget;
@@ -18,14 +18,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::message::{is_empty, split_publisher, with_publisher};
 use super::read_index;
+use super::retained_queue::{Job, RetainedQueue};
 use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
 use crate::state::RetainedReplica;
 use crate::window;
 
-/// Most bytes in one entry, unless a single message is larger: an entry that exceeds the message limit between nodes
-/// would block the group.
-const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Timeout of a proposal: the leader may have lost its majority, so the next one is asked. Repetitions are
 /// deduplicated.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,8 +33,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time between two looks for expired messages.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A numbered write, and the receiver of its log index and outcome.
-pub(crate) type Job = (Write, oneshot::Sender<(u64, Outcome)>);
+/// Resolves to the log index and the outcome of a write.
+type Stored = oneshot::Receiver<(u64, Outcome)>;
 
 /// Reading of the retained messages for a subscription, slice by slice, so that no reader holds all of them.
 ///
@@ -142,36 +140,38 @@ impl RetainedMessages {
         *self.numbers.lock() = (epoch, 0);
     }
 
-    /// Numbers a write and queues it. `empty` tells that the payload is empty, which deletes the retained message. The
+    /// Queues a write. `empty` tells that the payload is empty, which deletes the retained message. The
     /// receiver resolves to the log index and the outcome, or to an error if the epoch is over first.
-    pub(crate) fn store(
-        &self,
-        epoch: NodeEpoch,
-        message: &Publication,
-        empty: bool,
-    ) -> oneshot::Receiver<(u64, Outcome)> {
+    ///
+    /// Writes to one topic, and those of one publisher, are committed in the order of the calls.
+    pub(crate) fn store(&self, epoch: NodeEpoch, message: &Publication, empty: bool) -> Stored {
+        let body = match &message.publisher {
+            Some(publisher) if !empty => with_publisher(&message.body, publisher),
+            _ => message.body.clone(),
+        };
+        self.queue(epoch, message, empty, self.window.attach(body, window::size(message)))
+    }
+
+    /// Does the same for a will. It counts in the window of its leader, and must not keep publishers out of this one.
+    pub(crate) fn store_will(&self, epoch: NodeEpoch, will: &Publication, empty: bool) -> Stored {
+        self.queue(epoch, will, empty, will.body.clone())
+    }
+
+    fn queue(&self, epoch: NodeEpoch, message: &Publication, empty: bool, body: Bytes) -> Stored {
         let (answer, receiver) = oneshot::channel();
-        // Locked until the job is queued, so that jobs are queued in the order of their numbers.
-        let mut numbers = self.numbers.lock();
-        if numbers.0 == Some(epoch) {
-            numbers.1 += 1;
-            let body = match &message.publisher {
-                Some(publisher) if !empty => with_publisher(&message.body, publisher),
-                _ => message.body.clone(),
-            };
-            let write = Write {
-                node: self.node,
-                epoch,
-                number: numbers.1,
-                topic: message.topic.clone(),
-                qos: message.qos,
-                expiry: message.expiry,
-                empty,
-                once: message.once.clone().filter(|_| self.may_write_keys()),
-                body: self.window.attach(body, window::size(message)),
-            };
-            tell(&self.jobs, (write, answer));
-        }
+        let write = Write {
+            node: self.node,
+            epoch,
+            // It gets its number with its batch.
+            number: 0,
+            topic: message.topic.clone(),
+            qos: message.qos,
+            expiry: message.expiry,
+            empty,
+            once: message.once.clone().filter(|_| self.may_write_keys()),
+            body,
+        };
+        tell(&self.jobs, Job { write, publisher: message.publisher.clone(), answer });
         receiver
     }
 
@@ -237,22 +237,35 @@ impl RetainedMessages {
     /// Ends when the queue is closed.
     pub(crate) async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>, shutdown: CancellationToken) {
         let mut tick = tokio::time::interval(EXPIRY_INTERVAL);
-        let mut next = None;
+        let mut waiting = RetainedQueue::default();
         loop {
-            if next.is_none() {
+            if waiting.is_empty() {
                 tokio::select! {
-                    job = jobs.recv() => next = job,
+                    job = jobs.recv() => {
+                        let Some(job) = job else { return };
+                        waiting.push(job);
+                    }
                     _ = tick.tick() => {
                         self.remove_expired(&jobs).await;
                         continue;
                     }
                 }
             }
-            let Some(first) = next.take() else { return };
-            let batch;
-            (batch, next) = take_batch(first, &mut jobs);
+            std::iter::from_fn(|| jobs.try_recv().ok()).for_each(|job| waiting.push(job));
+            let batch = self.number(waiting.take_batch());
             self.commit(batch, &shutdown).await;
         }
+    }
+
+    /// Numbers the writes of the present epoch, and drops the others.
+    fn number(&self, mut batch: Vec<Job>) -> Vec<Job> {
+        let (epoch, last) = &mut *self.numbers.lock();
+        batch.retain(|job| Some(job.write.epoch) == *epoch);
+        for Job { write, .. } in &mut batch {
+            *last += 1;
+            write.number = *last;
+        }
+        batch
     }
 
     /// Lets group time pass while messages have expired: an entry without writes removes some of them. Ends when there are
@@ -278,7 +291,7 @@ impl RetainedMessages {
     }
 
     /// Encodes an entry with the present group time and the limit of this node.
-    fn entry(&self, writes: Vec<Write>) -> bytes::Bytes {
+    fn entry(&self, writes: Vec<Write>) -> Bytes {
         let (time, limit) = (self.replica.time(), Some(self.replica.limit));
         let bounds_expiry = self.format_level.is_at_least(FormatLevel::BOUNDED_EXPIRY);
         Entry { time, limit, recovered: false, bounds_expiry, writes }.encode()
@@ -286,14 +299,14 @@ impl RetainedMessages {
 
     /// Proposes a batch until it has an outcome or its epoch is over.
     async fn commit(&self, batch: Vec<Job>, shutdown: &CancellationToken) {
-        let epoch = batch.first().map(|(write, _)| write.epoch);
-        while !shutdown.is_cancelled() && self.numbers.lock().0 == epoch {
-            let writes: Vec<Write> = batch.iter().map(|(write, _)| write.clone()).collect();
+        let Some(epoch) = batch.first().map(|job| job.write.epoch) else { return };
+        while !shutdown.is_cancelled() && self.numbers.lock().0 == Some(epoch) {
+            let writes: Vec<Write> = batch.iter().map(|job| job.write.clone()).collect();
             let entry = self.entry(writes);
             let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry);
             if let Ok(Ok(response)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await {
                 let outcomes: Vec<Outcome> = postcard::from_bytes(&response.bytes).unwrap_or_default();
-                for ((_, answer), outcome) in batch.into_iter().zip(outcomes) {
+                for (Job { answer, .. }, outcome) in batch.into_iter().zip(outcomes) {
                     // Live copies of a repetition must not count as newer than what was stored in between.
                     let index = if let Outcome::Repeated { index } = outcome { index } else { response.index };
                     reply(answer, (index, outcome));
@@ -303,33 +316,6 @@ impl RetainedMessages {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
-}
-
-/// Takes jobs of one epoch from the queue, as many as fit into an entry. Returns them, and the job after them if it was
-/// taken already. A batch whose epoch is over is dropped whole.
-///
-/// An entry has one write for each topic at most. All its messages get its log index, by which the newer of two copies is
-/// recognised.
-fn take_batch(first: Job, jobs: &mut mpsc::UnboundedReceiver<Job>) -> (Vec<Job>, Option<Job>) {
-    let epoch = first.0.epoch;
-    let mut bytes = first.0.body.len();
-    let mut topics = HashSet::from([first.0.topic.clone()]);
-    let mut batch = vec![first];
-    while batch.len() < MAX_WRITES {
-        match jobs.try_recv() {
-            Ok(job)
-                if job.0.epoch == epoch
-                    && bytes + job.0.body.len() <= MAX_BATCH_BYTES
-                    && topics.insert(job.0.topic.clone()) =>
-            {
-                bytes += job.0.body.len();
-                batch.push(job);
-            }
-            Ok(job) => return (batch, Some(job)),
-            Err(_) => break,
-        }
-    }
-    (batch, None)
 }
 
 fn as_publication(topic: &str, message: Message) -> Publication {
@@ -343,43 +329,5 @@ fn as_publication(topic: &str, message: Message) -> Publication {
         retained_index: Some(message.index),
         once: None,
         body,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use covey_codec::QoS;
-
-    use super::*;
-
-    fn job(topic: &str) -> Job {
-        let (node, epoch) = (NodeId::new(1), NodeEpoch::new(1));
-        let (expiry, body) = (None, bytes::Bytes::new());
-        let write = Write {
-            node,
-            epoch,
-            number: 1,
-            topic: topic.into(),
-            qos: QoS::AtLeastOnce,
-            expiry,
-            empty: false,
-            once: None,
-            body,
-        };
-        (write, oneshot::channel().0)
-    }
-
-    /// With one log index for both, the newer message of a topic would count as a copy of the older one.
-    #[test]
-    fn two_messages_of_a_topic_are_in_two_entries() {
-        let (sender, mut jobs) = mpsc::unbounded_channel();
-        for topic in ["b", "a", "c"] {
-            tell(&sender, job(topic));
-        }
-        let (batch, next) = take_batch(job("a"), &mut jobs);
-        assert_eq!(batch.iter().map(|(write, _)| &*write.topic).collect::<Vec<_>>(), ["a", "b"]);
-        let (batch, next) = take_batch(next.unwrap(), &mut jobs);
-        assert_eq!(batch.len(), 2);
-        assert!(next.is_none());
     }
 }

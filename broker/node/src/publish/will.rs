@@ -8,7 +8,8 @@ use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Mutex, Notify, oneshot};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::message;
@@ -21,6 +22,8 @@ use crate::transient::Peers;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Longest time that the next CONNECT of a device waits for the receivers of its will, which may be on a node that has died.
 const RECEIPT_PATIENCE: Duration = Duration::from_secs(1);
+/// Time of routing after which other tasks get their turn. One will can match thousands of filters.
+const TURN: Duration = Duration::from_millis(1);
 
 /// Returns whether the rules in force still allow a will. It must not block.
 pub type WillJudge = Arc<dyn Fn(&WillAuthor<'_>, &Will) -> bool + Send + Sync>;
@@ -54,6 +57,8 @@ pub(crate) struct WillPublisher {
     pub(crate) lease: Arc<Lease>,
     /// Asked about each will that names its author.
     pub(crate) judge: WillJudge,
+    /// Time that routing has taken since it last yielded. A leader polls all its wills in one go, unless they wait for this lock.
+    pub(crate) busy: Mutex<Duration>,
 }
 
 impl std::fmt::Debug for WillPublisher {
@@ -122,7 +127,7 @@ impl WillPublisher {
             body: will.body.clone(),
         };
         if will.retain {
-            let (index, outcome) = self.retained.store(epoch, &publication, is_empty).await.ok()?;
+            let (index, outcome) = self.retained.store_will(epoch, &publication, is_empty).await.ok()?;
             match outcome {
                 Outcome::Stale | Outcome::Gap { .. } => return None,
                 Outcome::Full => {
@@ -136,13 +141,25 @@ impl WillPublisher {
             publication.retained_index = Some(index);
         }
         loop {
-            match self.router.route(&publication, epoch) {
+            match in_turn(&self.busy, || self.router.route(&publication, epoch)).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,
             }
         }
     }
+}
+
+/// Does a piece of work, and yields before it if the pieces since the last yield have taken a [`TURN`].
+async fn in_turn<T>(busy: &Mutex<Duration>, work: impl FnOnce() -> T) -> T {
+    let mut busy = busy.lock().await;
+    if *busy >= TURN {
+        tokio::task::yield_now().await;
+        *busy = Duration::ZERO;
+    }
+    let (began, done) = (Instant::now(), work());
+    *busy += began.elapsed();
+    done
 }
 
 /// Sleeps for [`RECEIPT_PATIENCE`], unless no stream is open to a node whose transient sessions subscribe to the topic. After the
@@ -158,7 +175,6 @@ mod tests {
     use covey_mqtt::session::Message;
 
     use super::*;
-    use crate::window::window;
 
     fn future_size<'a, F>(_: impl Fn(&'a WillPublisher, &'a str, &'a Will, NodeEpoch) -> F) -> usize {
         size_of::<F>()
@@ -166,12 +182,26 @@ mod tests {
 
     #[test]
     fn a_will_that_waits_holds_no_decoded_message() {
-        let needed = size_of::<Publication>() + size_of_val(&window().relieved());
+        let needed = size_of::<Publication>() + size_of_val(&in_turn(&Mutex::default(), || ()));
         let size = future_size(WillPublisher::route);
         assert!(
             size < needed + size_of::<Message>(),
             "{size} bytes, of which {needed} are the publication and the wait"
         );
+    }
+
+    #[tokio::test]
+    async fn other_tasks_run_between_wills_that_take_long_to_route() {
+        let (busy, routed) = (Mutex::default(), std::cell::Cell::new(0));
+        let route = || {
+            std::thread::sleep(TURN);
+            routed.set(routed.get() + 1);
+        };
+        let mut all = std::pin::pin!(futures::future::join_all((0..5).map(|_| in_turn(&busy, route))));
+        assert!(futures::poll!(&mut all).is_pending());
+        assert_eq!(routed.get(), 1);
+        all.await;
+        assert_eq!(routed.get(), 5);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::memory_use::MemoryUse;
 use crate::state::ShardReplica;
 
 /// Bytes up to which a will is admitted although larger ones have filled their half of the limit.
-const SMALL_WILL_BYTES: u64 = 1024;
+const SMALL_WILL_BYTES: u64 = 1024 + Will::FIXED_BYTES;
 
 /// Memory of a node for the state of its shards.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl Memory {
     }
 
     /// Returns the most bytes of the wills of one shard.
-    fn will_limit(&self) -> u64 {
+    pub(super) fn will_limit(&self) -> u64 {
         self.budget / self.shards()
     }
 

@@ -46,7 +46,7 @@ use routes::Routes;
 use sent::Sent;
 use shares::Shares;
 use timers::DueSessions;
-use wills::{Progress, Wills};
+use wills::Wills;
 
 use super::link::{Inbound, LinkId};
 use super::wire::{FromShard, ToShard};
@@ -218,7 +218,7 @@ impl Leader {
                 completed = current.batch.next() => !self.on_completed(current, completed),
                 step = current.routes.next() => !self.on_step(current, step),
                 Some(slice) = current.readings.next() => { self.on_slice_read(current, slice); false }
-                Some(progress) = current.wills.next() => { on_will(current, progress); false }
+                Some(progress) = current.wills.next() => { self.on_will(current, progress); false }
                 Some(answer) = current.audit.answer() => { audit::on_answer(current, answer); false }
                 _ = changes.changed() => { self.watch_nodes(current); false }
                 _ = tick.tick() => {
@@ -341,7 +341,7 @@ impl Leader {
             routes: Routes::new(self.shard, leadership.term, self.order, self.context.clone()),
             readings: Readings::default(),
             held: HeldCopies::new(),
-            wills: Wills::default(),
+            wills: Wills::new(self.memory.will_limit()),
             acknowledged_since: None,
             resume_at: None,
         }
@@ -366,16 +366,6 @@ impl Leader {
                 }
             }
         }
-    }
-}
-
-fn on_will(term: &mut Term, progress: Progress) {
-    match progress {
-        Progress::Routed { number, topic } => {
-            let answers = term.wills.on_routed(number, &topic);
-            send_all(term, answers);
-        }
-        Progress::Published(will) => term.batch.push(Operation::WillDone { will }, Waiter::None),
     }
 }
 

@@ -3,62 +3,91 @@
 //! A device leaves "offline" as its retained will and publishes "online" to the same topic after each CONNACK. So a claim is
 //! answered only when the earlier wills with the topic of its own are stored and routed. It waits only
 //! briefly for their receivers, which may be on a node that has died.
+//!
+//! A will that is being published takes much more memory than one that is due, so only a window of them is published at a time.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::hash::BuildHasher as _;
 
-use covey_core::shard::Outcome;
+use covey_core::capacity::Shrink as _;
+use covey_core::shard::{Operation, Outcome, Will};
+use covey_mqtt::budget::Budget;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 
+use super::batch::Waiter;
 use super::delivery::Output;
-use super::{Leader, Term};
+use super::{Leader, Term, send_all};
 use crate::shard::wire::FromShard;
 
 /// Bytes of the filters in an answer up to which earlier answers for the same session are not looked for.
 const SMALL_FILTER_BYTES: usize = 4 << 10;
+/// Bytes of the futures and channels of a will that is being published.
+const PUBLISHING_BYTES: usize = 1536;
+/// Copies of its topic on the way to the retained group and to its receivers.
+const TOPIC_COPIES: usize = 4;
+
+/// Hash of a topic, which can have 65,535 bytes. A collision only makes a claim wait for one more will.
+type TopicKey = u64;
 
 /// How far a will has come.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Progress {
     /// It is stored if it is retained, and its receivers have it or are late; or it was discarded.
-    Routed { number: u64, topic: Box<str> },
+    Routed { number: u64, topic: TopicKey },
     /// All receivers have the will with this number.
     Published(u64),
 }
 
-/// Wills of one term.
-#[derive(Default)]
+/// Wills of one term. They are noted, and later begun, in the order of their numbers.
 pub(super) struct Wills {
+    /// Number of the last will that was noted.
+    noted: u64,
     /// Number of the last will whose publishing has begun.
-    last: u64,
-    /// Topics with wills that are not routed yet.
-    topics: HashMap<Box<str>, Topic>,
+    begun: u64,
+    /// Number of the last will of each topic with wills that were noted and not begun.
+    waiting: HashMap<TopicKey, u64>,
+    /// Topics with wills that are begun and not routed, or with claims that wait.
+    topics: HashMap<TopicKey, Topic>,
+    /// Counts the wills that are being published.
+    window: Budget,
     progress: FuturesUnordered<BoxFuture<'static, Progress>>,
 }
 
 #[derive(Default)]
 struct Topic {
-    /// Numbers of its wills that are not routed yet; never empty.
+    /// Numbers of its wills that are begun and not routed.
     unrouted: BTreeSet<u64>,
     /// Answers to claims, each with the number of the last will that it waits for and with its client id; oldest first.
     held: VecDeque<(u64, Box<str>, Output)>,
 }
 
 impl Leader {
-    /// Publishes the queued wills whose publishing has not begun.
+    /// Notes the wills that have become due, and publishes as many as the window takes.
     pub(super) fn publish_wills(&self, term: &mut Term) {
         if !term.routes.is_serving() {
             return;
         }
-        let state = self.replica.state.lock();
-        for (number, will) in state.wills_after(term.wills.last) {
-            let key = format!("w:{}:{number}", self.shard).into_boxed_str();
-            let (routed, is_routed) = oneshot::channel();
-            let published = self.context.publish_will(key, will.clone(), routed);
-            term.wills.begin(number, will.topic.clone(), is_routed);
-            term.wills.progress.push(published.map(move |()| Progress::Published(number)).boxed());
+        let (state, wills) = (self.replica.state.lock(), &mut term.wills);
+        state.wills_after(wills.noted).for_each(|(number, will)| wills.note(number, &will.topic));
+        wills.begin(state.wills_after(wills.begun), |number, will, routed| {
+            self.context.publish_will(format!("w:{}:{number}", self.shard).into(), will.clone(), routed)
+        });
+    }
+
+    /// Handles a step of a will.
+    pub(super) fn on_will(&self, term: &mut Term, progress: Progress) {
+        match progress {
+            Progress::Routed { number, topic } => {
+                let answers = term.wills.on_routed(number, topic);
+                send_all(term, answers);
+            }
+            Progress::Published(will) => {
+                term.batch.push(Operation::WillDone { will }, Waiter::None);
+                self.publish_wills(term);
+            }
         }
     }
 }
@@ -72,10 +101,53 @@ fn filters_of(answer: &mut Output) -> Option<&mut Vec<Box<str>>> {
 }
 
 impl Wills {
-    fn begin(&mut self, number: u64, topic: Box<str>, is_routed: oneshot::Receiver<()>) {
-        self.last = number;
-        self.topics.entry(topic.clone()).or_default().unrouted.insert(number);
-        self.progress.push(is_routed.map(move |_| Progress::Routed { number, topic }).boxed());
+    /// Begins a term. The wills that are being published may take `window` bytes.
+    pub(super) fn new(window: u64) -> Self {
+        let (waiting, topics, progress) = Default::default();
+        Self {
+            noted: 0,
+            begun: 0,
+            waiting,
+            topics,
+            window: Budget::new(usize::try_from(window).unwrap_or(usize::MAX)),
+            progress,
+        }
+    }
+
+    fn key(&self, topic: &str) -> TopicKey {
+        self.topics.hasher().hash_one(topic)
+    }
+
+    fn note(&mut self, number: u64, topic: &str) {
+        self.noted = number;
+        self.waiting.insert(self.key(topic), number);
+    }
+
+    /// Begins to publish wills that were noted, while the window has room. `publish` drops its sender when the will is routed.
+    fn begin<'a>(
+        &mut self,
+        wills: impl Iterator<Item = (u64, &'a Will)>,
+        publish: impl Fn(u64, &Will, oneshot::Sender<()>) -> BoxFuture<'static, ()>,
+    ) {
+        for (number, will) in wills {
+            if self.window.is_exceeded() {
+                break;
+            }
+            let (topic, (routed, is_routed)) = (self.key(&will.topic), oneshot::channel());
+            self.begun = number;
+            if self.waiting.get(&topic) == Some(&number) {
+                self.waiting.remove(&topic);
+            }
+            self.topics.entry(topic).or_default().unrouted.insert(number);
+            self.progress.push(is_routed.map(move |_| Progress::Routed { number, topic }).boxed());
+            let charge = self.window.charge(PUBLISHING_BYTES + TOPIC_COPIES * will.topic.len());
+            let published = publish(number, will, routed).map(move |()| {
+                drop(charge);
+                Progress::Published(number)
+            });
+            self.progress.push(published.boxed());
+        }
+        self.waiting.shrink_if_sparse();
     }
 
     /// Returns the next step of any will; `None` while there is no will.
@@ -85,9 +157,9 @@ impl Wills {
 
     /// Takes the answer to a claim of `client` whose will has this topic. Returns it if it may be sent now.
     pub(super) fn hold(&mut self, topic: &str, client: Box<str>, mut answer: Output) -> Option<Output> {
-        if !self.topics.contains_key(topic) {
-            return Some(answer);
-        }
+        let topic = self.key(topic);
+        let last = self.waiting.get(&topic).or_else(|| self.topics.get(&topic)?.unrouted.last());
+        let Some(last) = last.copied() else { return Some(answer) };
         // Thousands of connections can take one session over from each other. Only the last one needs its filters.
         let bytes = filters_of(&mut answer).map(|filters| filters.iter().map(|one| size_of_val(one) + one.len()).sum());
         if bytes > Some(SMALL_FILTER_BYTES) {
@@ -96,19 +168,19 @@ impl Wills {
                 *filters = Vec::new();
             }
         }
-        self.topics.get_mut(topic)?.held.push_back((self.last, client, answer));
+        self.topics.entry(topic).or_default().held.push_back((last, client, answer));
         None
     }
 
     /// Notes that a will is routed, and returns the answers that have waited for it.
-    pub(super) fn on_routed(&mut self, number: u64, name: &str) -> Vec<Output> {
-        let Some(topic) = self.topics.get_mut(name) else { return Vec::new() };
+    fn on_routed(&mut self, number: u64, key: TopicKey) -> Vec<Output> {
+        let Some(topic) = self.topics.get_mut(&key) else { return Vec::new() };
         topic.unrouted.remove(&number);
-        let oldest = topic.unrouted.first().copied();
-        let ready = topic.held.partition_point(|(last, ..)| oldest.is_none_or(|oldest| *last < oldest));
+        let oldest = topic.unrouted.first().copied().unwrap_or(self.begun + 1);
+        let ready = topic.held.partition_point(|(last, ..)| *last < oldest);
         let answers = topic.held.drain(..ready).map(|(.., answer)| answer).collect();
-        if oldest.is_none() {
-            self.topics.remove(name);
+        if topic.unrouted.is_empty() && topic.held.is_empty() {
+            self.topics.remove(&key);
         }
         answers
     }
@@ -121,23 +193,61 @@ mod tests {
 
     use super::*;
 
+    fn will(topic: &str) -> Will {
+        let (qos, body) = (covey_codec::QoS::AtMostOnce, bytes::Bytes::new());
+        Will { topic: topic.into(), qos, retain: false, delay: 0, body }
+    }
+
+    fn begin(wills: &mut Wills, number: u64, topic: &str) {
+        wills.note(number, topic);
+        wills.begin([(number, &will(topic))].into_iter(), |_, _, _| std::future::ready(()).boxed());
+    }
+
+    fn routed(wills: &mut Wills, number: u64, topic: &str) -> Vec<Output> {
+        wills.on_routed(number, wills.key(topic))
+    }
+
+    #[tokio::test]
+    async fn only_a_window_of_wills_is_published_and_a_claim_also_waits_for_those_behind_it() {
+        let (mut wills, long) = (Wills::new(8 << 20), "t".repeat(65_000));
+        (1..=100).for_each(|number| begin(&mut wills, number, &long));
+        begin(&mut wills, 101, "late");
+        assert_eq!(wills.begun, 33);
+        assert!(wills.hold(&long, "c".into(), (1, FromShard::Attached)).is_none());
+        assert!(wills.hold("late", "c".into(), (2, FromShard::Attached)).is_none());
+        assert!(wills.hold("other", "c".into(), (3, FromShard::Attached)).is_some());
+        let mut answered = Vec::new();
+        while let Some(progress) = wills.next().await {
+            let Progress::Routed { number, topic } = progress else {
+                let next = wills.begun + 1;
+                let will = will(if next == 101 { "late" } else { &long });
+                wills.begin([(next, &will)].into_iter().filter(|_| next <= 101), |_, _, _| {
+                    std::future::ready(()).boxed()
+                });
+                continue;
+            };
+            answered.extend(wills.on_routed(number, topic).into_iter().map(|(link, _)| (number, link)));
+        }
+        assert_eq!(answered, [(100, 1), (101, 2)]);
+        assert!(wills.topics.is_empty() && wills.waiting.is_empty());
+    }
+
     #[test]
     fn of_the_waiting_claims_of_a_large_session_only_the_last_keeps_its_filters() {
-        let mut wills = Wills::default();
-        wills.begin(1, "a".into(), oneshot::channel().1);
+        let mut wills = Wills::new(8 << 20);
+        begin(&mut wills, 1, "a");
         for client in ["c", "other", "c"] {
             let filters = vec!["f".into(); 1000];
             let claimed = Claimed { owner: OwnerEpoch::FIRST, present: true, durable: true, filters, missed: 0 };
             wills.hold("a", client.into(), (1, FromShard::Answer { id: 1, outcome: Outcome::Claimed(claimed) }));
         }
-        let counts = wills.on_routed(1, "a").into_iter().map(|mut answer| filters_of(&mut answer).unwrap().len());
+        let counts = routed(&mut wills, 1, "a").into_iter().map(|mut answer| filters_of(&mut answer).unwrap().len());
         assert_eq!(counts.collect::<Vec<_>>(), [0, 1000, 1000]);
     }
 
     #[test]
     fn a_claim_waits_for_the_earlier_wills_of_its_topic_and_for_no_others() {
-        let mut wills = Wills::default();
-        let begin = |wills: &mut Wills, number, topic: &str| wills.begin(number, topic.into(), oneshot::channel().1);
+        let mut wills = Wills::new(8 << 20);
         let links = |answers: Vec<Output>| answers.into_iter().map(|(link, _)| link).collect::<Vec<_>>();
         begin(&mut wills, 1, "a");
         begin(&mut wills, 2, "a");
@@ -145,9 +255,9 @@ mod tests {
         assert!(wills.hold("a", "c".into(), (11, FromShard::Attached)).is_none());
         begin(&mut wills, 3, "a");
         assert!(wills.hold("a", "c".into(), (12, FromShard::Attached)).is_none());
-        assert!(wills.on_routed(2, "a").is_empty());
-        assert_eq!(links(wills.on_routed(1, "a")), [11]);
-        assert_eq!(links(wills.on_routed(3, "a")), [12]);
+        assert!(routed(&mut wills, 2, "a").is_empty());
+        assert_eq!(links(routed(&mut wills, 1, "a")), [11]);
+        assert_eq!(links(routed(&mut wills, 3, "a")), [12]);
         assert!(wills.topics.is_empty());
     }
 }
