@@ -176,7 +176,7 @@ impl Network {
     async fn remote_link(&self, leader: NodeId) -> Option<Link> {
         let mut peer = self.peer(leader).await?;
         let (to, frames) = mpsc::unbounded_channel();
-        let frames = UnboundedReceiverStream::new(frames).map(|frame| frame::encode(&frame));
+        let frames = UnboundedReceiverStream::new(frames).map(|(frame, _charge)| frame::encode(&frame));
         let answers = peer.shard(frames).await.ok()?.into_inner();
         let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::decode(&answer.ok()?).ok());
         Some(Link { to: LinkSender::Remote(to), from: from.boxed() })

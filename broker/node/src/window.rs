@@ -31,6 +31,11 @@ pub(crate) fn size(message: &Publication) -> usize {
     message.body.len() + message.topic.len() + message.publisher.as_deref().map_or(0, str::len) + FRAME_BYTES
 }
 
+/// Returns the bytes that a frame or a call about a member of a share is charged in a window.
+pub(crate) fn member_size(share: &str, client: &str) -> usize {
+    share.len() + client.len() + FRAME_BYTES
+}
+
 /// Returns what a frame is charged, in multiples of a plain frame. `bytes` are those of its own topic, client id and subscription identifiers.
 pub(crate) fn frames_for(bytes: usize) -> usize {
     1 + bytes / FRAME_BYTES

@@ -41,14 +41,14 @@ impl Sessions for NodeSessions {
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<NodeSession>, ReasonCode> {
         let context = &self.0;
         let Some(epoch) = context.lease.valid_epoch() else { return Err(ReasonCode::ServerUnavailable) };
-        let (connection, outcome) = self.claim(&request, epoch).await;
-        let claimed = match outcome {
-            Some(Outcome::Claimed(claimed)) => claimed,
-            Some(Outcome::WrongPrincipal) => {
+        let answered = self.claim(&request, epoch).await;
+        let (connection, claimed) = match answered {
+            Some((connection, Outcome::Claimed(claimed))) => (connection, claimed),
+            Some((_, Outcome::WrongPrincipal)) => {
                 info!(client_id = %request.client_id, user = %request.principal, "refused: the session belongs to another user");
                 return Err(ReasonCode::ClientIdentifierNotValid);
             }
-            Some(Outcome::Known(false)) => {
+            Some((_, Outcome::Known(false))) => {
                 info!(
                     client_id = %request.client_id, user = %request.principal,
                     "refused: the user has sessions.maxPerUser sessions, the will does not fit into memory, or the volume of \
@@ -109,9 +109,13 @@ impl NodeSessions {
         self.0.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
     }
 
-    /// Commits a claim, and returns its connection and its outcome. That is `None` if the shard did not answer in time; a
+    /// Commits a claim, and returns its connection and its outcome. Returns `None` if the shard did not answer in time; a
     /// claim that is committed nevertheless is ended.
-    async fn claim(&self, request: &ConnectRequest, epoch: NodeEpoch) -> (ConnectionId, Option<Outcome>) {
+    async fn claim(&self, request: &ConnectRequest, epoch: NodeEpoch) -> Option<(ConnectionId, Outcome)> {
+        let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
+        let shard = self.0.shard_client_of(&request.client_id).clone();
+        let turn = tokio::time::timeout_at(until, shard.turn_to_claim(&request.principal, &request.client_id)).await;
+        let turn = turn.ok().filter(|_| self.0.lease.epoch() == Some(epoch))?;
         let client: Box<str> = request.client_id.as_str().into();
         let will = request.will.as_ref().map(|will| will_of(will, request));
         let claim = |connection| Claim {
@@ -125,12 +129,10 @@ impl NodeSessions {
             will,
             limits: self.0.limits(),
         };
-        let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
-        let shard = self.0.shard_client_of(&client).clone();
-        let mut pending = shard.claim(claim, &self.0.connections, until);
+        let mut pending = shard.claim(claim, &self.0.connections, until, turn);
         let (holder, answered) = (pending.holder, tokio::time::timeout_at(until, &mut pending.answer).await);
         if let Ok(Ok(outcome)) = answered {
-            return (holder.connection, Some(outcome));
+            return Some((holder.connection, outcome));
         }
         // At once, or the client's next attempt would make the will of this one due.
         let is_withdrawn = shard.withdraw(client.clone(), &pending);
@@ -142,7 +144,7 @@ impl NodeSessions {
                 }
             });
         }
-        (holder.connection, None)
+        None
     }
 
     /// Registers a session whose claim is committed and returns it for the connection.

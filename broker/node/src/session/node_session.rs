@@ -6,7 +6,9 @@ use std::sync::Arc;
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use covey_core::shard::{End, Operation, Outcome, Publication};
-use covey_mqtt::session::{Close, Ended, Message, Published, REQUESTED_FILTER_BYTES, Session, Subscription};
+use covey_mqtt::session::{
+    Close, Ended, Message, Published, REQUESTED_FILTER_BYTES, Session, Subscription, exchange_bytes,
+};
 use covey_supervise::caught;
 use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
@@ -107,6 +109,11 @@ impl NodeSession {
         self.context.shard_client_of(&self.local.client)
     }
 
+    /// Sends a step of a QoS 2 exchange to the session's shard. It can outlive the connection, so it has a charge of its own.
+    pub(super) fn exchange(&self, operation: Operation) -> oneshot::Receiver<Outcome> {
+        self.shard().call_charged(operation, self.context.budget.charge(exchange_bytes(&self.local.client)))
+    }
+
     /// Waits for a valid lease and returns the value; pending forever if the epoch ended, so that nothing is
     /// acknowledged.
     async fn when_leased<T>(&self, value: T) -> T {
@@ -168,7 +175,7 @@ impl Session for NodeSession {
             ready(known).left_future()
         } else {
             let (client, owner) = (self.local.client.clone(), self.local.owner);
-            is_known(self.shard().call(Operation::Release { client, owner, packet: packet_id.get() })).right_future()
+            is_known(self.exchange(Operation::Release { client, owner, packet: packet_id.get() })).right_future()
         };
         let session = self.clone();
         async move { session.when_leased(known.await).await }
@@ -274,7 +281,7 @@ impl Session for NodeSession {
             Err(known) => ready(known).left_future(),
             Ok(sequence) => {
                 let (session, client, owner) = (self.clone(), self.local.client.clone(), self.local.owner);
-                let known = is_known(self.shard().call(Operation::Pubrec { client, owner, sequence }));
+                let known = is_known(self.exchange(Operation::Pubrec { client, owner, sequence }));
                 async move { session.when_leased(known.await).await }.right_future()
             }
         }

@@ -211,6 +211,8 @@ impl NodeSession {
     async fn join(&self, wanted: &Subscription) -> ReasonCode {
         let local = &self.local;
         let share: Box<str> = wanted.filter.as_str().into();
+        let shard = self.context.shard_client_of(&share);
+        shard.membership_window().relieved().await;
         // Noted first: a connection that ends meanwhile leaves the share after it has joined it.
         local.shares.lock().join(&share);
         let join = Join {
@@ -221,7 +223,7 @@ impl NodeSession {
             options: options(wanted),
             limits: self.context.limits(),
         };
-        let joined = self.context.shard_client_of(&share).call(Operation::Join(join)).await;
+        let joined = shard.call(Operation::Join(join)).await;
         let code = granted(joined, 1).await.first().copied().unwrap_or(ReasonCode::UnspecifiedError);
         if code == ReasonCode::QuotaExceeded {
             local.shares.lock().leave(&share);
@@ -233,10 +235,15 @@ impl NodeSession {
     pub(super) async fn leave_shares(&self, filters: &[Box<str>]) -> Vec<bool> {
         let local = &self.local;
         let leaves = filters.iter().map(|filter| async move {
-            if !local.shares.lock().leave(filter) {
+            if !local.shares.lock().joined.contains(filter) {
                 return false;
             }
             let shard = self.context.shard_client_of(filter);
+            shard.membership_window().relieved().await;
+            // The packet may repeat the filter.
+            if !local.shares.lock().leave(filter) {
+                return false;
+            }
             shard.close_member(filter, &local.client, local.owner);
             let (share, client, owner) = (filter.clone(), local.client.clone(), local.owner);
             if shard.call(Operation::Leave { share, client, owner }).await.is_err() {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use covey_mqtt::budget::Charge;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 
@@ -35,16 +36,21 @@ pub(crate) struct Link {
 pub(crate) enum LinkSender {
     /// The leader is on this node.
     Local(Arc<LeaderEnd>),
-    /// The frames go into a stream to another node.
-    Remote(mpsc::UnboundedSender<ToShard>),
+    /// The frames go into a stream to another node, each with the charge that ends when the stream takes it.
+    Remote(mpsc::UnboundedSender<(ToShard, Option<Charge>)>),
 }
 
 impl LinkSender {
     /// Returns `false` if the link is closed.
     pub(crate) fn send(&self, frame: ToShard) -> bool {
+        self.send_charged(frame, None)
+    }
+
+    /// Like [`send`](Self::send). The charge lasts while the frame waits for the stream to another node.
+    pub(crate) fn send_charged(&self, frame: ToShard, charge: Option<Charge>) -> bool {
         match self {
             Self::Local(end) => end.send(frame),
-            Self::Remote(stream) => stream.send(frame).is_ok(),
+            Self::Remote(stream) => stream.send((frame, charge)).is_ok(),
         }
     }
 }

@@ -11,7 +11,6 @@
 mod client;
 mod leader;
 mod link;
-mod members;
 mod wire;
 
 pub(super) use client::{DeliverySink, ShardClient, ShardDialer};

@@ -8,6 +8,7 @@ use covey_contract::proto::Frame;
 use covey_core::capacity::Shrink as _;
 use covey_core::subscriptions::{Match, Options, QosCounts, matching, route_bytes, subscription_bytes};
 use covey_core::topic::{Filter, Name, PATTERN_LEVELS, Tree};
+use covey_mqtt::budget::Budget;
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -21,6 +22,8 @@ use crate::memory_use::MemoryUse;
 
 /// Bytes of filters from which a frame is full. As many as possible, since earlier versions read a single frame only.
 const MAX_FRAME_BYTES: usize = covey_raft::MAX_MESSAGE - (128 << 10);
+/// Bytes that a change is charged besides its frame.
+const CHANGE_BYTES: usize = 128;
 
 /// Stream to a node that follows the filters.
 type Follower = mpsc::UnboundedSender<Result<Frame, Status>>;
@@ -31,6 +34,8 @@ type Follower = mpsc::UnboundedSender<Result<Frame, Status>>;
 pub(crate) struct Filters {
     /// Most bytes that the subscriptions may be charged. Every other node holds their filters too.
     limit: u64,
+    /// Counts the changes that a stream has not taken. They take room of `limit`, so a slow follower slows down new subscriptions.
+    unsent: Budget,
     state: Mutex<State>,
 }
 
@@ -58,7 +63,8 @@ struct State {
 impl Filters {
     /// Returns an empty set, whose subscriptions may be charged `limit` bytes.
     pub(crate) fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { limit, state: Mutex::default() })
+        let unsent = Budget::new(usize::try_from(limit).unwrap_or(usize::MAX));
+        Arc::new(Self { limit, unsent, state: Mutex::default() })
     }
 
     /// Returns the bytes that the subscriptions are charged, and their limit.
@@ -69,7 +75,13 @@ impl Filters {
     /// Returns whether one more subscription fits. Its filter is assumed to be new.
     pub(crate) fn has_room_for(&self, filter: &Filter) -> bool {
         let mut state = self.state.lock();
-        state.has_memory_for(filter.as_str(), self.limit) && state.has_room_for_pattern(filter)
+        let unsent = self.unsent.used() as u64;
+        state.has_memory_for(filter.as_str(), unsent, self.limit) && state.has_room_for_pattern(filter)
+    }
+
+    /// Returns whether a subscription may be replaced. Another QoS is a change for the followers.
+    pub(crate) fn has_room_to_replace(&self) -> bool {
+        !self.unsent.is_exceeded()
     }
 
     /// Starts an epoch of this node: subscriptions, changes and followers of the former one are dropped.
@@ -103,7 +115,7 @@ impl Filters {
         let mut state = self.state.lock();
         let former = state.tree.insert(filter, connection, options);
         let text: Box<str> = filter.as_str().into();
-        state.recount(text, former.map(|former| former.qos), Some(options.qos));
+        state.recount(text, former.map(|former| former.qos), Some(options.qos), &self.unsent);
         (state.change, former.is_none())
     }
 
@@ -111,7 +123,7 @@ impl Filters {
     pub(crate) fn remove(&self, filter: &Filter, connection: ConnectionId) -> bool {
         let mut state = self.state.lock();
         let Some(former) = state.tree.remove(filter, &connection) else { return false };
-        state.recount(filter.as_str().into(), Some(former.qos), None);
+        state.recount(filter.as_str().into(), Some(former.qos), None, &self.unsent);
         true
     }
 
@@ -122,13 +134,14 @@ impl Filters {
 }
 
 impl State {
-    /// Returns whether a subscription and its filter fit into `limit` bytes, and logs the first refusal.
-    fn has_memory_for(&mut self, filter: &str, limit: u64) -> bool {
-        let has_room = self.bytes + subscription_bytes(filter) + route_bytes(filter) <= limit;
-        self.is_refusal_logged &= self.bytes > limit / 4 * 3;
+    /// Returns whether a subscription and its filter fit into `limit` bytes beside the `unsent` ones, and logs the first refusal.
+    fn has_memory_for(&mut self, filter: &str, unsent: u64, limit: u64) -> bool {
+        let has_room = self.bytes + unsent + subscription_bytes(filter) + route_bytes(filter) <= limit;
+        self.is_refusal_logged &= self.bytes + unsent > limit / 4 * 3;
         if !has_room && !std::mem::replace(&mut self.is_refusal_logged, true) {
             warn!(
                 limit,
+                unsent,
                 "the subscriptions of transient sessions are at their limit, and new ones get 0x97; raise the memory limit"
             );
         }
@@ -151,7 +164,7 @@ impl State {
     }
 
     /// Updates the counts and, if the highest QoS of the filter changed, tells the followers.
-    fn recount(&mut self, filter: Box<str>, minus: Option<QoS>, plus: Option<QoS>) {
+    fn recount(&mut self, filter: Box<str>, minus: Option<QoS>, plus: Option<QoS>, unsent: &Budget) {
         let counts = self.counts.entry(filter.clone()).or_default();
         let before = counts.highest();
         if let Some(qos) = plus {
@@ -171,7 +184,9 @@ impl State {
         }
         if before != after {
             self.change += 1;
-            let frame = frame::encode(&FromTransient::Change { change: self.change, filter, qos: after });
+            let Frame { data } = frame::encode(&FromTransient::Change { change: self.change, filter, qos: after });
+            let size = data.len() + CHANGE_BYTES;
+            let frame = Frame { data: unsent.attach(data, size) };
             self.followers.retain(|follower| follower.send(Ok(frame.clone())).is_ok());
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use covey_codec::{QoS, ReasonCode};
 use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
-use covey_node::{MemoryKind, MemoryUse};
+use covey_node::{DurableTotals, MemoryKind, MemoryUse};
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
 
@@ -26,19 +26,53 @@ fn clients_of(shard: u16, name: &str) -> impl Iterator<Item = String> {
     ids.filter(move |id| crc32c::crc32c(id.as_bytes()) % 8 == u32::from(shard))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_without_a_majority_holds_one_window_however_often_publishers_connect_and_stops_no_other() {
-    let mut cluster = TestCluster::formed(5).await;
-    cluster.settled().await;
+/// Returns two of the three voters of shard 0, a shard that keeps its majority without them, and another node.
+fn majority_of_first_shard(cluster: &TestCluster) -> (Vec<usize>, u16, usize) {
     let voters = |shard| {
         let group = GroupId::shard(ShardId::new(shard));
         let leader = (0..5).find(|ordinal| cluster.node(*ordinal).leads(group)).unwrap();
         let voters = cluster.node(leader).group_status(group).voters;
         voters.values().map(|member| member.ordinal.get() as usize).collect::<Vec<_>>()
     };
-    let stopped = voters(0)[..2].to_vec();
-    let sound = (1..8).find(|shard| !stopped.iter().all(|ordinal| voters(*shard).contains(ordinal))).unwrap();
-    let here = (0..5).find(|ordinal| !stopped.contains(ordinal)).unwrap();
+    let majority = voters(0)[..2].to_vec();
+    let sound = (1..8).find(|shard| !majority.iter().all(|ordinal| voters(*shard).contains(ordinal))).unwrap();
+    let other = (0..5).find(|ordinal| !majority.contains(ordinal)).unwrap();
+    (majority, sound, other)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_without_a_majority_holds_one_window_of_joins_however_often_members_connect() {
+    let mut cluster = TestCluster::formed(5).await;
+    cluster.settled().await;
+    let (stopped, sound, here) = majority_of_first_shard(&cluster);
+    for ordinal in &stopped {
+        cluster.stop(*ordinal).await;
+    }
+    let texts = (0..).map(|number| format!("$share/{}{number}/t", "g".repeat(60_000)));
+    let mut shares =
+        texts.filter(|share| crc32c::crc32c(share.as_bytes()).is_multiple_of(8)).map(|share| filter(&share));
+    for client in clients_of(sound, "member").take(12) {
+        let connected = cluster.admitted(here, &client).await;
+        drop(connected.session.subscribe(shares.by_ref().take(16).collect()));
+        connected.session.end(ENDED);
+    }
+    until("the requests are given up", || cluster.node(here).buffered_bytes() == 0).await;
+
+    cluster.start(u32::try_from(stopped[0]).unwrap()).await;
+    let last = cluster.admitted(here, &clients_of(sound, "last").next().unwrap()).await;
+    within("the shard is back", last.session.subscribe(shares.take(1).collect())).await;
+    assert_eq!(last.session.publish(message("t", "a"), None).await, Published::Accepted);
+    // Each share has the message.
+    let running = (0..5).filter(|ordinal| *ordinal != stopped[1]);
+    let joined: usize = running.map(|ordinal| DurableTotals::default().read(cluster.node(ordinal)).queued).sum();
+    assert_eq!(joined, (8 << 20) / 60_256 + 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_without_a_majority_holds_one_window_however_often_publishers_connect_and_stops_no_other() {
+    let mut cluster = TestCluster::formed(5).await;
+    cluster.settled().await;
+    let (stopped, sound, here) = majority_of_first_shard(&cluster);
     let mut workers = Vec::new();
     for (shard, topic) in [(0, "down"), (sound, "up")] {
         let worker = cluster.admitted(here, &clients_of(shard, "worker").next().unwrap()).await;

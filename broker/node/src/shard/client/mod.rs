@@ -3,6 +3,8 @@
 //!
 //! Invariant: an `Enqueue` with a number is sent to every new leader until its outcome is known or the epoch is over.
 
+mod claim_turns;
+mod members;
 mod serve;
 
 use std::collections::{BTreeMap, HashMap};
@@ -10,18 +12,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{Claim, Enqueue, Holder, Operation, Outcome, Publication, Qos0Receivers, SenderSeq, ShareId};
+use covey_core::shard::{
+    Claim, Enqueue, Holder, Join, Operation, Outcome, Publication, Qos0Receivers, SenderSeq, ShareId,
+};
 use covey_mqtt::budget::{Budget, Charge};
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::claim_turns::{ClaimTurns, Turn};
+use self::members::Members;
 use self::serve::Search;
 use super::link::{Link, LinkSender};
-use super::members::Members;
 use super::wire::{Acknowledgement, FromShard, HeldSession, SharedDelivery, ToShard};
 use crate::membership::FormatLevel;
 use crate::publish::message::with_retained_index;
@@ -59,6 +64,13 @@ pub(crate) struct ShardClient {
     window: Budget,
     /// Counts the QoS 0 messages that the leader or its stream has not taken.
     qos0_window: Budget,
+    /// Counts the calls without an answer that join or leave a share. Their sessions are in other shards, so their clients can connect
+    /// again and again while this one does not answer.
+    membership_window: Budget,
+    /// Orders the claims for each session.
+    claim_turns: ClaimTurns,
+    /// Notified when members begin to wait for room on the link.
+    members_wait: Notify,
 }
 
 /// State of one epoch. A new epoch resets all fields except `call`.
@@ -99,6 +111,20 @@ struct Call {
     until: Option<Instant>,
     /// True once the operation was written to a link.
     is_sent: bool,
+    /// Dropped with the call.
+    _bound: Bound,
+}
+
+/// What bounds the calls of a kind that wait.
+#[derive(Debug)]
+#[expect(dead_code, reason = "its values count until they are dropped")]
+enum Bound {
+    /// The caller does.
+    None,
+    /// A window, or the budget of the node.
+    Charge(Charge),
+    /// The line of its claimant.
+    Turn(Turn),
 }
 
 /// A claim that waits for its outcome.
@@ -114,13 +140,27 @@ pub(crate) struct PendingClaim {
 
 impl ShardClient {
     pub(crate) fn new(shard: ShardId, node: NodeId, format_level: FormatLevel) -> Arc<Self> {
-        let (window, qos0_window) = (window::window(), window::window());
-        Arc::new(Self { shard, node, format_level, state: Mutex::default(), window, qos0_window })
+        Arc::new(Self {
+            shard,
+            node,
+            format_level,
+            state: Mutex::default(),
+            window: window::window(),
+            qos0_window: window::window(),
+            membership_window: window::window(),
+            claim_turns: ClaimTurns::default(),
+            members_wait: Notify::new(),
+        })
     }
 
     /// Returns the window of the messages without an outcome. Publishers wait while it is exceeded.
     pub(crate) fn window(&self) -> &Budget {
         &self.window
+    }
+
+    /// Returns the window of the calls that join or leave a share. SUBSCRIBE and UNSUBSCRIBE wait while it is exceeded.
+    pub(crate) fn membership_window(&self) -> &Budget {
+        &self.membership_window
     }
 
     /// Starts an epoch: numbers begin at 1 and operations of the former epoch are dropped. `None` ends the present
@@ -159,7 +199,23 @@ impl ShardClient {
     /// Sends an operation, and resends it to every new leader until it has an answer. The receiver resolves to an
     /// error if the epoch ends before.
     pub(crate) fn call(&self, operation: Operation) -> oneshot::Receiver<Outcome> {
-        self.state.lock().call(operation, None)
+        let bound = match &operation {
+            Operation::Join(Join { share, client, .. }) | Operation::Leave { share, client, .. } => {
+                Bound::Charge(self.membership_window.charge(window::member_size(share, client)))
+            }
+            _ => Bound::None,
+        };
+        self.state.lock().call(operation, None, bound)
+    }
+
+    /// Like [`call`](Self::call). The charge lasts as long as the operation is kept, also if the caller has gone.
+    pub(crate) fn call_charged(&self, operation: Operation, charge: Charge) -> oneshot::Receiver<Outcome> {
+        self.state.lock().call(operation, None, Bound::Charge(charge))
+    }
+
+    /// Waits until the earlier claims of this user for the client id are answered or withdrawn.
+    pub(crate) async fn turn_to_claim(&self, principal: &str, client: &str) -> Turn {
+        self.claim_turns.wait(principal, client).await
     }
 
     /// Gives a claim the next of `connections` and sends it, both under one lock: the shard refuses a claim below the last one.
@@ -169,12 +225,13 @@ impl ShardClient {
         claim: impl FnOnce(ConnectionId) -> Claim,
         connections: &AtomicU64,
         until: Instant,
+        turn: Turn,
     ) -> PendingClaim {
         let mut state = self.state.lock();
         let claim = claim(ConnectionId::new(connections.fetch_add(1, Ordering::Relaxed)));
         PendingClaim {
             holder: claim.holder(),
-            answer: state.call(Operation::Claim(claim), Some(until)),
+            answer: state.call(Operation::Claim(claim), Some(until), Bound::Turn(turn)),
             call: state.call,
         }
     }
@@ -190,7 +247,7 @@ impl ShardClient {
         }
         state.calls.remove(&claim.call);
         if !is_unsent {
-            drop(state.call(Operation::Withdraw { client, holder: claim.holder }, None));
+            drop(state.call(Operation::Withdraw { client, holder: claim.holder }, None, Bound::None));
         }
         true
     }
@@ -236,17 +293,17 @@ impl ShardClient {
 
     /// Takes messages of a share for a connection of this node, at most `window` unacknowledged ones; every leader is told.
     pub(crate) fn open_member(&self, share: &str, client: &str, owner: OwnerEpoch, window: u16) {
-        let mut state = self.state.lock();
-        if let Some(member) = state.members.open(share, client, owner, window) {
-            state.send(|| ToShard::OpenMember(member));
+        let State { members, link, .. } = &mut *self.state.lock();
+        members.open(share, client, owner, window, link.as_ref());
+        if members.awaited_window().is_some() {
+            self.members_wait.notify_one();
         }
     }
 
     /// Takes no more messages of a share for the connection. Those that it has not acknowledged go to other members.
     pub(crate) fn close_member(&self, share: &str, client: &str, owner: OwnerEpoch) {
-        let mut state = self.state.lock();
-        state.members.close(share, client, owner);
-        state.send(|| ToShard::CloseMember { share: share.into(), client: client.into(), owner });
+        let State { members, link, .. } = &mut *self.state.lock();
+        members.close(share, client, owner, link.as_ref());
     }
 
     /// Removes a message that a member has acknowledged from its share. Repeated to every leader until it is committed.
@@ -263,19 +320,19 @@ impl ShardClient {
         state.members.acknowledged(share, number, client, owner, sequence);
         let (client, sequences) = (client.into(), vec![sequence]);
         // The outcome is not needed.
-        drop(state.call(Operation::AcknowledgeShared { share: number, client, sequences }, None));
+        drop(state.call(Operation::AcknowledgeShared { share: number, client, sequences }, None, Bound::None));
     }
 }
 
 impl State {
     /// Sends an operation and keeps it until it has an answer.
-    fn call(&mut self, operation: Operation, until: Option<Instant>) -> oneshot::Receiver<Outcome> {
+    fn call(&mut self, operation: Operation, until: Option<Instant>, bound: Bound) -> oneshot::Receiver<Outcome> {
         let (answer, receiver) = oneshot::channel();
         self.call += 1;
         let id = self.call;
         self.waiting.get_or_insert_with(Instant::now);
         self.send(|| ToShard::Call { id, operation: operation.clone() });
-        self.calls.insert(id, Call { operation, answer, until, is_sent: self.link.is_some() });
+        self.calls.insert(id, Call { operation, answer, until, is_sent: self.link.is_some(), _bound: bound });
         receiver
     }
 
@@ -288,24 +345,4 @@ impl State {
 }
 
 #[cfg(test)]
-mod tests {
-    use covey_core::shard::Limits;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_claim_that_no_leader_has_got_leaves_nothing_behind() {
-        let (node, epoch) = (NodeId::new(1), NodeEpoch::FIRST);
-        let client = ShardClient::new(ShardId::new(0), node, FormatLevel::default());
-        client.reset(Some(epoch));
-        let limits = Limits { messages: 1, bytes: 1, subscriptions: 1 };
-        let claim = |connection| {
-            let (client, principal) = ("c".into(), "p".into());
-            Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 0, will: None, limits }
-        };
-        let pending = client.claim(claim, &AtomicU64::new(1), Instant::now());
-        assert_eq!(client.state.lock().calls.len(), 1);
-        assert!(client.withdraw("c".into(), &pending));
-        assert!(client.state.lock().calls.is_empty());
-    }
-}
+mod tests;

@@ -1,9 +1,10 @@
 //! The task of a shard's client: finds the leader, resends what has no outcome, and handles the leader's frames.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_core::shard::Outcome;
+use covey_core::shard::{Operation, Outcome};
 use covey_types::NodeEpoch;
 use futures::StreamExt as _;
 use tokio::time::Instant;
@@ -33,6 +34,8 @@ pub(super) struct Search {
     attempts: usize,
     /// True once this search was logged as unsuccessful.
     logged: bool,
+    /// When abandoned calls were last dropped, or the search began.
+    tidied: Instant,
 }
 
 impl ShardClient {
@@ -61,6 +64,7 @@ impl ShardClient {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = self.serve(&*dialer, &*sink) => {}
+                never = self.report_members() => match never {},
             }
             self.state.lock().link = None;
             tokio::select! {
@@ -78,6 +82,7 @@ impl ShardClient {
             (epoch, state.stale.clone(), state.next_attempt())
         };
         self.log_long_search();
+        self.state.lock().drop_abandoned_calls();
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial(self.shard, attempt)).await;
         let Some(Link { to, from }) = connecting.ok().flatten() else { return };
         // The sessions follow one by one: together they could exceed the limit of a frame.
@@ -173,8 +178,26 @@ impl ShardClient {
         let enqueues: Vec<ToShard> =
             state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.clone())).collect();
         let held: Vec<ToShard> = state.held.values().cloned().map(ToShard::Open).collect();
-        let members: Vec<ToShard> = state.members.iter().cloned().map(ToShard::OpenMember).collect();
-        calls.into_iter().chain(enqueues).chain(held).chain(members).for_each(|message| state.send(|| message));
+        calls.into_iter().chain(enqueues).chain(held).for_each(|message| state.send(|| message));
+        state.members.report_all(link);
+    }
+
+    /// Reports the members that wait, each time that the link has room for them.
+    async fn report_members(&self) -> Infallible {
+        loop {
+            let awaited = self.state.lock().members.awaited_window();
+            if let Some(window) = awaited {
+                // The window of a former link is not relieved while that link has its frames.
+                tokio::select! {
+                    () = window.relieved() => {}
+                    () = self.members_wait.notified() => {}
+                }
+            } else {
+                self.members_wait.notified().await;
+            }
+            let State { members, link, .. } = &mut *self.state.lock();
+            members.report_unsent(link.as_ref());
+        }
     }
 
     /// Resolves a call and restarts the stall timer.
@@ -227,9 +250,28 @@ impl Search {
 }
 
 impl State {
+    /// Drops the requests of clients that have gone, once a second while the shard is unreachable. Those clients got no answer, so
+    /// they send them again.
+    fn drop_abandoned_calls(&mut self) {
+        use Operation::{Pubrec, Release, Subscribe, Unsubscribe};
+        let is_due = |search: &&mut Search| search.is_long() && search.tidied.elapsed() >= Duration::from_secs(1);
+        let Some(search) = self.search.as_mut().filter(is_due) else { return };
+        search.tidied = Instant::now();
+        self.calls.retain(|_, call| {
+            let is_request =
+                matches!(call.operation, Subscribe { .. } | Unsubscribe { .. } | Pubrec { .. } | Release { .. });
+            !(is_request && call.answer.is_closed())
+        });
+    }
+
     /// Returns the number of the next attempt to find the leader, from 0.
     fn next_attempt(&mut self) -> usize {
-        let search = self.search.get_or_insert_with(|| Search { since: Instant::now(), attempts: 0, logged: false });
+        let search = self.search.get_or_insert_with(|| Search {
+            since: Instant::now(),
+            attempts: 0,
+            logged: false,
+            tidied: Instant::now(),
+        });
         search.attempts += 1;
         search.attempts - 1
     }

@@ -33,6 +33,9 @@ pub(super) enum Waiter {
     None,
     /// A `ToShard::Call`.
     Call { link: LinkId, id: u64 },
+    /// The acknowledgement of a member of a share. It counts in the window of its link, since the member gets its next message
+    /// before the commit.
+    Acknowledged { link: LinkId, id: u64, _charge: Option<Arc<Charge>> },
     /// A `ToShard::Publish`, or its repetition as `ToShard::Enqueue`.
     Enqueue { link: LinkId, number: u64 },
     /// A SUBSCRIBE or UNSUBSCRIBE, whose outcome is sent when the routes of `filters` are confirmed.

@@ -6,11 +6,13 @@ use covey_raft::{Fatal, RowReader};
 use covey_types::{GroupId, InboxSeq};
 
 use super::sent::Sent;
-use crate::shard::wire::Item;
+use crate::shard::wire::{Item, SharedDelivery};
 
-/// Bytes that a message counts in a window besides its data. So the window also bounds the number of small messages that a leader
+/// Bytes that a message counts in a window besides its data, for its frame and its client id. So the window also bounds the number of small messages that a leader
 /// reads in one turn, when thousands of sessions return together.
-const READ_BYTES: usize = 1024;
+const ITEM_BYTES: usize = 1024;
+/// Most bytes of the share and the client id of a delivery that do not count in a window.
+const SHORT_TEXTS: usize = 256;
 
 /// Reads messages that are not in memory.
 pub(super) trait ReadBody {
@@ -38,21 +40,17 @@ impl ReadBody for StoredBodies {
     }
 }
 
-/// Reads messages while a window has room, in which they count until they are dropped.
-pub(super) struct Within<'a, R> {
-    pub(super) window: &'a Budget,
-    pub(super) bodies: &'a R,
-}
-
-impl<R: ReadBody> ReadBody for Within<'_, R> {
-    fn body(&self, id: u64) -> Option<Body> {
-        let body = if self.window.is_exceeded() { None } else { self.bodies.body(id) }?;
-        let size = body.data.len() + READ_BYTES;
-        Some(Body { data: self.window.attach(body.data, size), ..body })
+/// Counts the share and the client id of a delivery in a window until its first message is dropped. Short ones are bounded by the
+/// windows of the members.
+pub(super) fn charge_texts(delivery: &mut SharedDelivery, window: &Budget) {
+    let size = delivery.share.len() + delivery.client.len();
+    if let Some(body) = delivery.items.first_mut().and_then(|item| item.body.as_mut()).filter(|_| size > SHORT_TEXTS) {
+        *body = window.attach(std::mem::take(body), size);
     }
 }
 
-/// Returns the delivery for a slot; `None` if the message has expired, an error if its body cannot be read at present.
+/// Returns the delivery for a slot; `None` if the message has expired, an error if its body cannot be read at present
+/// or the window is full. It counts in the window until its body is dropped, also if that is from the cache, which may drop it first.
 /// A message that was sent before is sent again, even if it has expired since ([MQTT-4.3.3-7]).
 pub(super) fn item(
     sequence: InboxSeq,
@@ -61,6 +59,7 @@ pub(super) fn item(
     now: u64,
     state: &ShardState,
     bodies: &impl ReadBody,
+    window: &Budget,
 ) -> Result<Option<Item>, ()> {
     let mut item = Item {
         sequence,
@@ -74,6 +73,9 @@ pub(super) fn item(
     if slot.received {
         return Ok(Some(item));
     }
+    if window.is_exceeded() {
+        return Err(());
+    }
     let stored;
     let body = if let Some(body) = state.cached_body(slot.body) {
         body
@@ -86,6 +88,27 @@ pub(super) fn item(
         Err(_) if sent == Sent::Yes => Some(0),
         Err(_) => return Ok(None),
     };
-    item.body = Some(body.data.clone());
+    item.body = Some(window.attach(body.data.clone(), body.data.len() + ITEM_BYTES));
     Ok(Some(item))
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_codec::QoS;
+    use covey_types::OwnerEpoch;
+
+    use super::*;
+
+    #[test]
+    fn a_long_share_counts_in_the_window_until_its_delivery_is_dropped() {
+        let (sequence, qos, body) = (InboxSeq::FIRST, QoS::AtLeastOnce, Some("body".into()));
+        let item = Item { sequence, qos, dup: false, retain: false, identifiers: Vec::new(), expiry: None, body };
+        let (share, client, owner) = ("s".repeat(999).into(), "c".into(), OwnerEpoch::FIRST);
+        let (mut delivery, window) =
+            (SharedDelivery { share, number: 1, client, owner, items: vec![item] }, Budget::new(0));
+        charge_texts(&mut delivery, &window);
+        assert_eq!(window.used(), 1000);
+        drop(delivery);
+        assert_eq!(window.used(), 0);
+    }
 }

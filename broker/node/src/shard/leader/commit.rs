@@ -19,7 +19,9 @@ impl Leader {
         for (waiter, outcome) in outcomes {
             match waiter {
                 Waiter::None => {}
-                Waiter::Call { link, id } => send(term, link, FromShard::Answer { id, outcome }),
+                Waiter::Call { link, id } | Waiter::Acknowledged { link, id, .. } => {
+                    send(term, link, FromShard::Answer { id, outcome });
+                }
                 Waiter::Enqueue { link, number } => send(term, link, FromShard::Enqueued { number, outcome }),
                 Waiter::Subscribe { link, id, client, owner, filters } => {
                     // The operation may be a `Join` that a later connection of the client has overtaken.
@@ -107,7 +109,7 @@ impl Leader {
                             self.wake_readings(term, session);
                         }
                     }
-                    Effect::Route(filter) => term.routes.touch(filter),
+                    Effect::Route(filter) => term.routes.touch(filter, &state),
                     Effect::Lost { id, client, owner, holder } => {
                         term.deliveries.close(id, &client, owner);
                         term.readings.close(&client, owner);

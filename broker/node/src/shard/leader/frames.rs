@@ -1,5 +1,7 @@
 //! Handles the frames that nodes send to a shard's leader: queues operations for the next entry, and passes QoS 0 on.
 
+use std::sync::Arc;
+
 use covey_codec::topic::{is_shared, split_shared};
 use covey_core::shard::{Claim, End, Enqueue, Operation, Publication, Qos0Receivers, Session, WantRetained};
 use covey_types::{NodeEpoch, NodeId};
@@ -8,11 +10,12 @@ use super::batch::Waiter;
 use super::qos0::Qos0;
 use super::routes::Waiting;
 use super::timers::due_operation;
-use super::{Leader, Term, drop_link, flush_acknowledgements, note_acknowledged, send, send_all};
+use super::{Leader, LinkState, Term, drop_link, flush_acknowledgements, note_acknowledged, send, send_all};
 use crate::membership::FormatLevel;
 use crate::publish::message::split_retained_index;
 use crate::shard::link::LinkId;
 use crate::shard::wire::{Acknowledgement, FromShard, HeldSession, ToShard};
+use crate::window;
 
 impl Leader {
     pub(super) fn on_frame(&self, term: &mut Term, link: LinkId, frame: ToShard) {
@@ -173,7 +176,8 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
         },
         Operation::AcknowledgeShared { share, client, sequences } => {
             term.shares.acknowledge(*share, client, sequences);
-            Waiter::Call { link, id }
+            let charge = |state: &LinkState| Arc::new(state.share_window.charge(window::member_size("", client)));
+            Waiter::Acknowledged { link, id, _charge: term.links.get(&link).map(charge) }
         }
         _ => Waiter::Call { link, id },
     };

@@ -36,7 +36,7 @@ pub(crate) use memory::Memory;
 
 use audit::Audit;
 use batch::{Batch, Waiter};
-use bodies::{Within, item};
+use bodies::{charge_texts, item};
 use delivery::{Deliveries, Output};
 use expiry::Expiry;
 use memory::Limits;
@@ -146,7 +146,8 @@ struct LinkState {
     early: Vec<ToShard>,
     /// Counts the QoS 0 messages that the link has not taken.
     qos0_window: Budget,
-    /// Counts the messages of shares that were read from the disk and that the link has not taken. Each share reads its own copy.
+    /// Counts what shares hold for the link: messages and long texts that it has not taken, and its
+    /// acknowledgements that are not committed. Its members get no messages while this is exceeded.
     share_window: Budget,
 }
 
@@ -294,12 +295,12 @@ impl Leader {
     fn hand_out(&self, term: &mut Term) {
         while term.shares.is_due() {
             let (now, bodies) = (term.batch.time(), &term.bodies);
-            let handed = {
+            let mut handed = {
                 let state = self.replica.state.lock();
                 // Another member gets nothing that has expired.
                 let read = |link, sequence, slot: &Slot, dup| {
-                    let bodies = &Within { window: &term.links.get(&link).ok_or(())?.share_window, bodies };
-                    item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, bodies)
+                    let window = &term.links.get(&link).ok_or(())?.share_window;
+                    item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, bodies, window)
                 };
                 term.shares.hand_out(&state, read)
             };
@@ -307,6 +308,11 @@ impl Leader {
                 self.context.on_expired(sequences.len() as u64);
                 let client = Box::default();
                 term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
+            }
+            for (link, frame) in &mut handed.output {
+                if let (Some(link), FromShard::DeliverShared(delivery)) = (term.links.get(link), frame) {
+                    charge_texts(delivery, &link.share_window);
+                }
             }
             send_all(term, handed.output);
         }

@@ -166,9 +166,12 @@ impl TransientSession {
         options: Options,
         limit: usize,
     ) -> Option<Granted> {
-        if !self.subscriptions.contains_key(text)
-            && (self.subscriptions.len() >= limit || !filters.has_room_for(filter))
-        {
+        let has_room = if self.subscriptions.contains_key(text) {
+            filters.has_room_to_replace()
+        } else {
+            self.subscriptions.len() < limit && filters.has_room_for(filter)
+        };
+        if !has_room {
             return None;
         }
         let (change, is_new) = filters.insert(filter, self.connection, options);

@@ -178,3 +178,23 @@ fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
     session.end_request(&request);
     assert_eq!(backlog.node().used(), 0);
 }
+
+#[test]
+fn changes_that_a_follower_has_not_taken_count_against_the_limit_of_subscriptions() {
+    let (filters, (follower, mut stream)) = (Filters::new(1 << 20), tokio::sync::mpsc::unbounded_channel());
+    filters.follow(0, follower);
+    let long = "x".repeat(60_000);
+    let (mut session, text, request) = subscribed(&filters, &long);
+    let come_and_go = |_: &u32| {
+        let is_granted = session.subscribe(&filters, &text, &request.filter, OPTIONS, 1).is_some();
+        is_granted && session.unsubscribe(&filters, &text)
+    };
+    assert_eq!((0..100).take_while(come_and_go).count(), 6);
+
+    while stream.try_recv().is_ok() {}
+    let change_qos = |number: &usize| {
+        let options = Options { qos: [QoS::AtMostOnce, QoS::AtLeastOnce][number % 2], ..OPTIONS };
+        session.subscribe(&filters, &text, &request.filter, options, 1).is_some()
+    };
+    assert_eq!((0..100).take_while(change_qos).count(), 18);
+}

@@ -10,7 +10,7 @@ use covey_core::shard::{ENTRY_WORK, Session, SessionId, ShardState};
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 
-use super::bodies::{ReadBody, Within, item};
+use super::bodies::{ReadBody, item};
 use super::sent::{Sent, SentMessages};
 use crate::session::PACKET_IDS;
 use crate::shard::link::LinkId;
@@ -59,7 +59,7 @@ struct Outgoing {
 pub(super) struct Deliveries {
     /// Sessions with an attached holder.
     sessions: HashMap<SessionId, Outgoing>,
-    /// By link: counts the messages that were read from the disk and that the link has not taken. Without it a node that
+    /// By link: counts the messages that the link has not taken. Without it a node that
     /// attaches would have a megabyte read for each of its sessions at once.
     read_windows: HashMap<LinkId, Budget>,
     /// Sessions that wait until a message can be read, in the order in which they began to.
@@ -248,7 +248,6 @@ impl Deliveries {
             return Vec::new();
         }
         let (mut items, mut expired, mut is_cut_short) = (Vec::new(), Vec::new(), false);
-        let bodies = &Within { window: &outgoing.read_window, bodies };
         for (sequence, slot) in session.inbox.from(outgoing.next) {
             // Packet ids repeat after `PACKET_IDS` sequence numbers. A new leader would send the head again under its id.
             if is_cut_short
@@ -262,7 +261,8 @@ impl Deliveries {
             let sent = self.sent.before(id, session, sequence, &slot);
             let is_inherited =
                 sent != Sent::Yes && outgoing.inherited < MAX_WINDOW && self.sent.may_have_begun(id, sequence, &slot);
-            match item(sequence, &slot, if is_inherited { Sent::Yes } else { sent }, self.now, state, bodies) {
+            let assumed = if is_inherited { Sent::Yes } else { sent };
+            match item(sequence, &slot, assumed, self.now, state, bodies, &outgoing.read_window) {
                 Ok(Some(item)) => {
                     outgoing.inherited += u16::from(is_inherited);
                     let size = item.body.as_ref().map_or(0, Bytes::len) + size_of_val(slot.identifiers.as_slice());

@@ -271,16 +271,14 @@ fn no_more_is_read_from_the_disk_than_the_link_takes() {
 }
 
 #[test]
-fn a_window_bounds_the_number_of_small_messages_that_are_read() {
-    struct EmptyRows;
-    impl ReadBody for EmptyRows {
-        fn body(&self, _id: u64) -> Option<Body> {
-            Some(Body { topic: "a".into(), arrived: 0, expiry: None, data: Bytes::new() })
-        }
-    }
-    let bodies = Within { window: &window(), bodies: &EmptyRows };
-    let on_link: Vec<Body> = (0..100_000).map_while(|id| bodies.body(id)).collect();
-    assert_eq!(on_link.len(), 8193);
+fn a_window_bounds_the_small_messages_that_wait_for_a_link_also_if_they_are_from_the_cache() {
+    let mut world = World::new(9);
+    world.publish(1, None);
+    let (session, window) = (world.state.session_of("c").unwrap().1, window());
+    let (sequence, slot) = session.inbox.from(InboxSeq::FIRST).next().unwrap();
+    let read = |_| item(sequence, &slot, Sent::No, 0, &world.state, &NoRows, &window).ok();
+    let on_link: Vec<_> = (0..100_000).map_while(read).collect();
+    assert_eq!(on_link.len(), (8 << 20) / 1028 + 1);
 }
 
 #[test]

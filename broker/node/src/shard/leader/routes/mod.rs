@@ -8,7 +8,6 @@
 //! is back.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use covey_codec::QoS;
@@ -78,8 +77,9 @@ pub(super) struct Routes {
     confirmed: HashMap<Box<str>, QoS>,
     /// Filters whose route may differ from `published`.
     dirty: BTreeSet<Box<str>>,
-    /// Filter with which the last change was full. The next one begins behind it, so that every filter gets its turn.
-    full_at: Box<str>,
+    /// Those that were dirty when the present round of changes began. Later ones wait for the next round, so that every filter gets
+    /// its turn, and routes are removed as fast as they are added.
+    round: BTreeSet<Box<str>>,
     /// SUBSCRIBEs that wait for confirmations.
     waiting: Vec<Waiting>,
     /// Whether any of them may be ready: one was added, or a route or a confirmation has changed.
@@ -107,7 +107,7 @@ impl Routes {
             published: BTreeMap::new(),
             confirmed: HashMap::new(),
             dirty: BTreeSet::new(),
-            full_at: Box::default(),
+            round: BTreeSet::new(),
             waiting: Vec::new(),
             may_be_ready: false,
             publishing: true,
@@ -135,9 +135,19 @@ impl Routes {
     }
 
     /// Notes that the filter's highest QoS may have changed.
-    pub(super) fn touch(&mut self, filter: Box<str>) {
-        self.dirty.insert(filter);
+    pub(super) fn touch(&mut self, filter: Box<str>, state: &ShardState) {
+        // A subscription that has come and gone leaves nothing behind while meta is slow.
+        if self.is_as_published(&filter, state) {
+            self.dirty.remove(&filter);
+            self.round.remove(&filter);
+        } else if !self.round.contains(&filter) {
+            self.dirty.insert(filter);
+        }
         self.may_be_ready = true;
+    }
+
+    fn is_as_published(&self, filter: &str, state: &ShardState) -> bool {
+        state.route_qos(filter) == self.published.get(filter).map(|published| published.qos)
     }
 
     /// Adds a waiting SUBSCRIBE; [`ready`](Self::ready) returns it when its filters are confirmed.
@@ -192,7 +202,7 @@ impl Routes {
 
     /// Proposes the routes that differ from meta, unless a change is in progress.
     pub(super) fn publish(&mut self, state: &ShardState) {
-        if self.publishing || self.dirty.is_empty() {
+        if self.publishing {
             return;
         }
         let changes = self.take_changes(state);
@@ -227,19 +237,14 @@ impl Routes {
     /// Takes the next routes that differ from meta, as many as fit into one entry.
     fn take_changes(&mut self, state: &ShardState) -> Changes {
         let (mut changes, mut bytes) = (Changes::new(), 0);
-        // Behind that filter, and then from the beginning.
-        for start in [Bound::Excluded(std::mem::take(&mut self.full_at)), Bound::Unbounded] {
-            for filter in self.dirty.extract_if((start, Bound::Unbounded), |_| true) {
-                let wanted = state.route_qos(&filter);
-                if wanted == self.published.get(&filter).map(|published| published.qos) {
-                    continue;
-                }
+        while bytes < MAX_CHANGE_BYTES {
+            if self.round.is_empty() {
+                std::mem::swap(&mut self.round, &mut self.dirty);
+            }
+            let Some(filter) = self.round.pop_first() else { break };
+            if !self.is_as_published(&filter, state) {
                 bytes += route_bytes(&filter);
-                if bytes >= MAX_CHANGE_BYTES {
-                    self.full_at.clone_from(&filter);
-                    changes.push((filter, wanted));
-                    return changes;
-                }
+                let wanted = state.route_qos(&filter);
                 changes.push((filter, wanted));
             }
         }

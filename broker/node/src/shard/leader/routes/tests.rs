@@ -163,7 +163,7 @@ impl Shard {
     }
 
     fn touched(&mut self, filter: &str) {
-        self.routes.touch(filter.into());
+        self.routes.touch(filter.into(), &self.state);
         self.advance();
     }
 
@@ -325,7 +325,7 @@ fn removed_routes_leave_no_memory_behind() {
     shard.routes.note_published(1, &routes);
     shard.routes.on_step(Step::Confirmed { order: 1, changes: routes }, &shard.state, &shard.world.meta);
     assert_eq!(shard.routes.confirmed.len(), 2000);
-    filters().for_each(|filter| shard.routes.touch(filter));
+    filters().for_each(|filter| shard.routes.touch(filter, &shard.state));
     shard.advance();
     while !shard.world.proposed.lock().is_empty() {
         shard.commit();
@@ -343,11 +343,38 @@ fn filters_that_change_again_and_again_do_not_keep_later_ones_waiting() {
     let mut taken = BTreeSet::new();
     for _ in 0..4 {
         for (filter, _) in &filters {
-            shard.routes.touch(filter.clone());
+            shard.routes.touch(filter.clone(), &shard.state);
         }
         let changes = shard.routes.take_changes(&shard.state);
         assert!((500..1000).contains(&changes.len()), "{}", changes.len());
         taken.extend(changes.into_iter().map(|(filter, _)| filter));
     }
     assert_eq!(taken.len(), 2000);
+}
+
+#[test]
+fn routes_are_removed_while_higher_filters_keep_coming() {
+    let mut shard = Shard::led(&World::new(), 0);
+    shard.commit();
+    // Two of them fill a change.
+    let filter = |number: usize| format!("{number:04}{}", "x".repeat(60_000));
+    (0..8).for_each(|number| shard.subscribe(&filter(number)));
+    for number in 8..200 {
+        shard.unsubscribe(&filter(number - 8));
+        shard.subscribe(&filter(number));
+        if number % 2 == 1 {
+            shard.commit();
+        }
+        assert!(shard.routes.published.len() <= 16, "{number}");
+    }
+}
+
+#[test]
+fn subscriptions_that_come_and_go_leave_nothing_behind_while_meta_does_not_commit() {
+    let mut shard = Shard::led(&World::new(), 0);
+    for filter in (0..100).map(|number| number.to_string()) {
+        shard.subscribe(&filter);
+        shard.unsubscribe(&filter);
+    }
+    assert!(shard.routes.dirty.is_empty());
 }

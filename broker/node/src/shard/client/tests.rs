@@ -1,0 +1,103 @@
+use std::time::Duration;
+
+use covey_core::shard::{End, Limits};
+
+use futures::StreamExt as _;
+use tokio::sync::mpsc;
+
+use super::*;
+
+#[tokio::test]
+async fn a_claim_that_no_leader_has_got_leaves_nothing_behind() {
+    let (node, epoch) = (NodeId::new(1), NodeEpoch::FIRST);
+    let client = ShardClient::new(ShardId::new(0), node, FormatLevel::default());
+    client.reset(Some(epoch));
+    let limits = Limits { messages: 1, bytes: 1, subscriptions: 1 };
+    let claim = |connection| {
+        let (client, principal) = ("c".into(), "p".into());
+        Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 0, will: None, limits }
+    };
+    let pending = client.claim(claim, &AtomicU64::new(1), Instant::now(), client.turn_to_claim("p", "c").await);
+    assert_eq!(client.state.lock().calls.len(), 1);
+    assert!(client.withdraw("c".into(), &pending));
+    assert!(client.state.lock().calls.is_empty());
+}
+
+/// A leader on another node that answers `Attach`, and whose link takes only the frames that the test receives.
+struct SlowLeader(mpsc::UnboundedSender<(ToShard, Option<Charge>)>);
+
+impl ShardDialer for SlowLeader {
+    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+        let from = futures::stream::iter([FromShard::Attached]).chain(futures::stream::pending()).boxed();
+        Box::pin(std::future::ready(Some(Link { to: LinkSender::Remote(self.0.clone()), from })))
+    }
+}
+
+impl DeliverySink for SlowLeader {
+    fn on_shard(&self, _: FromShard) -> Option<Acknowledgement> {
+        None
+    }
+
+    fn on_shared(&self, _: &SharedDelivery) -> Vec<InboxSeq> {
+        Vec::new()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_of_members_wait_for_a_slow_link_and_only_the_latest_are_sent() {
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default());
+    client.reset(Some(NodeEpoch::FIRST));
+    let (to, mut link) = mpsc::unbounded_channel();
+    let leader = Arc::new(SlowLeader(to));
+    tokio::spawn(client.clone().run(leader.clone(), leader, CancellationToken::new()));
+    assert!(matches!(link.recv().await, Some((ToShard::Attach { .. }, _))));
+    // 12 MB: more than the window takes.
+    let shares: Vec<String> = (0..200).map(|number| format!("$share/{number}/{}", "a".repeat(60_000))).collect();
+    for owner in (1..=5).map(OwnerEpoch::new) {
+        for share in &shares {
+            client.close_member(share, "c", OwnerEpoch::new(owner.get() - 1));
+        }
+        for (window, share) in [1, 2].into_iter().flat_map(|window| shares.iter().map(move |share| (window, share))) {
+            client.open_member(share, "c", owner, window);
+        }
+    }
+    // Those that fit into the window, and their ends.
+    assert!((100..300).contains(&link.len()), "{} frames wait", link.len());
+
+    let mut known = BTreeMap::new();
+    while let Ok(Some((frame, _))) = tokio::time::timeout(Duration::from_secs(1), link.recv()).await {
+        match frame {
+            ToShard::OpenMember(held) => drop(known.insert(held.share, (held.owner.get(), held.window))),
+            ToShard::CloseMember { share, owner, .. } => assert_eq!(known.remove(&share).unwrap().0, owner.get()),
+            frame => panic!("{frame:?}"),
+        }
+    }
+    assert_eq!(known.into_values().collect::<Vec<_>>(), [(5, 2); 200]);
+}
+
+struct NoLeader;
+
+impl ShardDialer for NoLeader {
+    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+        Box::pin(std::future::ready(None))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unreachable_shard_keeps_no_request_of_a_client_that_has_gone_but_its_end() {
+    let (client, budget) = (ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default()), Budget::new(0));
+    client.reset(Some(NodeEpoch::FIRST));
+    let sink = Arc::new(SlowLeader(mpsc::unbounded_channel().0));
+    tokio::spawn(client.clone().run(Arc::new(NoLeader), sink, CancellationToken::new()));
+    let owner = OwnerEpoch::FIRST;
+    let unsubscribe = || Operation::Unsubscribe { client: "c".into(), owner, filters: Vec::new() };
+    let _awaited = client.call(unsubscribe());
+    drop(client.call(unsubscribe()));
+    drop(client.call_charged(Operation::Release { client: "c".into(), owner, packet: 1 }, budget.charge(1)));
+    drop(client.call(Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: false })));
+    let kept = || (client.state.lock().calls.keys().copied().collect::<Vec<_>>(), budget.used());
+    tokio::time::sleep(Duration::from_secs(9)).await;
+    assert_eq!(kept(), (vec![1, 2, 3, 4], 1), "an election is over by then");
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(kept(), (vec![1, 4], 0));
+}
