@@ -1,4 +1,4 @@
-//! Use of the limits of memory for subscriptions, queues and wills, for metrics (docs/adr/0029-queue-memory.md).
+//! Use of the limits of memory for sessions, subscriptions, queues and wills, for metrics (docs/adr/0029-queue-memory.md).
 
 use covey_types::GroupId;
 
@@ -15,6 +15,8 @@ pub enum MemoryKind {
     Queues,
     /// Wills in the fullest shard that the node leads.
     Wills,
+    /// Durable sessions in the fullest shard that the node leads.
+    DurableSessions,
 }
 
 /// Use of one limit.
@@ -35,6 +37,7 @@ impl MemoryUse {
             MemoryKind::DurableSubscriptions => node.memory().subscription_use(led),
             MemoryKind::Queues => node.memory().queue_use(&node.shard_ids().collect::<Vec<_>>()),
             MemoryKind::Wills => node.memory().will_use(led),
+            MemoryKind::DurableSessions => node.memory().session_use(led),
         }
     }
 }

@@ -279,6 +279,8 @@ fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
     node.tasks.spawn_lasting("lease holder", holder.run());
     let run = node.retained.clone().run(inputs.writes, node.tasks.shutdown().clone());
     node.tasks.spawn_lasting("retained writer", run);
+    let sweep = node.tasks.shutdown().clone().run_until_cancelled_owned(node.filters.clone().sweep());
+    node.tasks.spawn_lasting("filter sweeper", async move { _ = sweep.await });
 }
 
 /// Starts the task of each shard's leader, which sleeps while another node leads the shard.

@@ -133,6 +133,7 @@ label_of!(MemoryKind, "kind", {
     DurableSubscriptions = "durable_subscriptions",
     Queues = "queues",
     Wills = "wills",
+    DurableSessions = "durable_sessions",
 });
 
 label!(

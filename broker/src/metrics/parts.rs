@@ -156,11 +156,11 @@ impl Sessions {
             )?,
             memory_bytes: make.gauges(
                 "session_memory_bytes",
-                "Bytes of subscriptions, queue indexes and wills; of the fullest led shard where each shard has a limit.",
+                "Bytes of sessions, subscriptions, queue indexes and wills; of the fullest led shard if shards have limits.",
             )?,
             memory_bytes_limit: make.gauges(
                 "session_memory_bytes_limit",
-                "Bytes of subscriptions, queue indexes and wills at which refusals begin.",
+                "Bytes of sessions, subscriptions, queue indexes and wills at which refusals begin.",
             )?,
         })
     }

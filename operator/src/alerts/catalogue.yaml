@@ -555,18 +555,19 @@ alerts:
     The fullest broker or shard is at {{ $value | humanizePercentage }} of the limit for {{ $labels.kind }}; above {raise}
     (as a ratio) refusals will soon begin.
   meaning: >-
-    Subscriptions, the index of queues, and wills each have a part of resources.limits.memory, and the label kind says which
+    Durable sessions, subscriptions, the index of queues, and wills each have a part of resources.limits.memory, and the label kind says which
     is nearly used up. Each broker has a limit for transient_subscriptions and one for queues. Each shard has a limit for
-    durable_subscriptions and one for wills, so one full shard refuses its clients while others have room.
+    durable_sessions, one for durable_subscriptions and one for wills, so one full shard refuses its clients while others have room.
   steps:
   - panel "Session memory, fill" over the last week shows which kind grows, on which broker, and since when
   - for queues, start the consumers that are offline or slow
+  - for durable_sessions, look for clients that take a new client id at each start, and lower sessions.expiryMax
   - for subscriptions, look for clients that subscribe to filters with an id or a time and never unsubscribe; for wills, look for large payloads
   - a session that is not needed any more ends when a client connects once as its user, with its client id and CleanStart 1
   - raise resources.limits.memory if all of it is needed; every limit grows in proportion. This rolls the pods
   avoid: Do not restart brokers. Durable subscriptions, queues and wills survive that, and transient clients subscribe again.
   clients: >-
-    Nothing yet. At the limit a new subscription gets SUBACK 0x97, and a CONNECT with a new will above 1 KiB gets CONNACK
+    Nothing yet. At the limit a new subscription gets SUBACK 0x97, and a CONNECT with a new durable session or a new will above 1 KiB gets CONNACK
     0x97 (with any new will at twice the limit). For queues, offline sessions and long queues miss messages, and a publisher
     whose message no session takes gets 0x97.
   resolved: The panel "Session memory, fill" is below {raise}.

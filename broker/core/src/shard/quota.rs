@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::command::{Outcome, Will};
+use super::session::Profile;
 use super::session::{SessionId, Slot};
 use super::state::ShardState;
 use crate::rows::{self, Rows};
@@ -19,6 +20,8 @@ pub const BOUNDED_FILTERS: u32 = 7;
 const UNRELEASED_BYTES: u64 = 32;
 /// Bytes of memory that a slot is charged. In a long queue it takes a sixth of that, and alone in its chunk about as much.
 const SLOT_BYTES: u64 = 64;
+/// Bytes that a durable session is charged besides its client id, which is held twice, and the name of its user.
+const SESSION_BYTES: u64 = 2048;
 /// The same for a body, whatever its size. One with several references takes that, with the spare capacity of the table of bodies.
 const BODY_BYTES: u64 = 64;
 /// Number of messages from which the inbox of a connected session, or of a share, is a backlog.
@@ -49,6 +52,13 @@ pub(super) fn member_bytes(client: &str) -> u64 {
     client.len() as u64 + 128
 }
 
+impl Profile {
+    /// Returns the bytes of memory that a durable session is charged, without its subscriptions, messages and will; 0 for a transient one.
+    pub(super) fn session_bytes(&self) -> u64 {
+        if self.durable { SESSION_BYTES + (2 * self.client.len() + self.principal.len()) as u64 } else { 0 }
+    }
+}
+
 impl Will {
     /// Bytes of memory that a will takes besides its topic and its body.
     pub const FIXED_BYTES: u64 = 192;
@@ -60,6 +70,11 @@ impl Will {
 }
 
 impl ShardState {
+    /// Returns the bytes of memory that all durable sessions are charged.
+    pub fn session_bytes(&self) -> u64 {
+        self.session_bytes
+    }
+
     /// Returns the bytes that the wills of all sessions, and those that are due, are charged.
     pub fn will_bytes(&self) -> u64 {
         self.will_bytes

@@ -118,6 +118,8 @@ pub struct ShardState {
     pub(super) wills: BTreeMap<u64, Will>,
     /// Bytes that those wills and the wills of sessions are charged.
     pub(super) will_bytes: u64,
+    /// Bytes that the durable sessions are charged.
+    pub(super) session_bytes: u64,
     /// Inboxes of removed sessions and shares whose slots are still to be deleted; none is empty.
     pub(super) discarded: BTreeMap<SessionId, Inbox>,
     /// Subscriptions of removed sessions that are still to be deleted; no map is empty. They are still in `tree` and `filters`, and
@@ -271,6 +273,7 @@ impl ShardState {
         }
         self.subscription_bytes += profile.subscriptions.keys().map(|filter| subscription_bytes(filter)).sum::<u64>();
         self.will_bytes += profile.will.as_ref().map_or(0, Will::bytes);
+        self.session_bytes += profile.session_bytes();
         self.clients.insert(profile.client.clone(), id);
         self.sessions.insert(id, session);
     }
@@ -281,6 +284,7 @@ impl ShardState {
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.note_bytes -= session.awaiting.bytes();
         self.unreleased -= session.receiving.numbers.len();
+        self.session_bytes -= session.profile.session_bytes();
         self.clients.remove(&session.profile.client);
         self.clients.shrink_if_sparse();
         let user = &session.profile.principal;

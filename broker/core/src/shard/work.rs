@@ -19,6 +19,8 @@ const SUBSCRIPTION_WORK: usize = 4;
 const FILTER_BYTES_PER_WORK: usize = 128;
 /// Sessions whose holder is looked at in one unit of work.
 const LOOKS_PER_WORK: usize = 16;
+/// Unreleased packet ids that count as one unit of work.
+const IDS_PER_WORK: usize = 64;
 /// Levels of filters that a match compares in one unit of work.
 const STEPS_PER_WORK: usize = 8;
 /// Most filters that an operation should add or remove. Its proposer splits a longer list.
@@ -55,9 +57,11 @@ impl ShardState {
             Operation::NodeDown { .. } => self.sessions.len() / LOOKS_PER_WORK,
             // The number of keys that it removes is unknown, so it gets an entry of its own.
             Operation::ForgetKeys { .. } => ENTRY_WORK,
+            // Both write all unreleased packet ids of the session again.
+            Operation::BeginQos2 { client, .. } | Operation::Release { client, .. } => {
+                self.session_of(client).map_or(0, |(_, session)| session.receiving.numbers.len() / IDS_PER_WORK)
+            }
             Operation::Pubrec { .. }
-            | Operation::BeginQos2 { .. }
-            | Operation::Release { .. }
             | Operation::WillDue { .. }
             | Operation::WillDone { .. }
             | Operation::Join(_)

@@ -26,6 +26,8 @@ use crate::transient::TransientSession;
 
 /// Time that a CONNECT waits for its shard.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+/// The part of it in which it may wait for earlier CONNECTs with its client id. A later claim would only close their connection.
+const TURN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The node's sessions, as connections use them.
 #[derive(Debug, Clone)]
@@ -51,8 +53,8 @@ impl Sessions for NodeSessions {
             Some((_, Outcome::Known(false))) => {
                 info!(
                     client_id = %request.client_id, user = %request.principal,
-                    "refused: the user has sessions.maxPerUser sessions, the will does not fit into memory, or the volume of \
-                     the shard's leader is nearly full"
+                    "refused: the user has sessions.maxPerUser sessions, the session or its will does not fit into memory, or \
+                     the volume of the shard's leader is nearly full"
                 );
                 return Err(ReasonCode::QuotaExceeded);
             }
@@ -114,7 +116,8 @@ impl NodeSessions {
     async fn claim(&self, request: &ConnectRequest, epoch: NodeEpoch) -> Option<(ConnectionId, Outcome)> {
         let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
         let shard = self.0.shard_client_of(&request.client_id).clone();
-        let turn = tokio::time::timeout_at(until, shard.turn_to_claim(&request.principal, &request.client_id)).await;
+        let turn =
+            tokio::time::timeout(TURN_TIMEOUT, shard.turn_to_claim(&request.principal, &request.client_id)).await;
         let turn = turn.ok().filter(|_| self.0.lease.epoch() == Some(epoch))?;
         let client: Box<str> = request.client_id.as_str().into();
         let will = request.will.as_ref().map(|will| will_of(will, request));

@@ -88,7 +88,7 @@ impl Registry {
             sessions.connections.shrink_if_sparse();
             removed
         };
-        if let SessionState::Transient(transient) = &*session.state.lock() {
+        if let SessionState::Transient(transient) = &mut *session.state.lock() {
             transient.forget(&self.filters);
         }
         removed

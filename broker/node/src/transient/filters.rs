@@ -1,6 +1,6 @@
 //! Subscriptions of the transient sessions on this node, and their publication to other nodes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use covey_codec::QoS;
@@ -11,7 +11,7 @@ use covey_core::topic::{Filter, Name, PATTERN_LEVELS, Tree};
 use covey_mqtt::budget::Budget;
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 use tracing::warn;
 
@@ -24,6 +24,8 @@ use crate::memory_use::MemoryUse;
 const MAX_FRAME_BYTES: usize = covey_raft::MAX_MESSAGE - (128 << 10);
 /// Bytes that a change is charged besides its frame.
 const CHANGE_BYTES: usize = 128;
+/// Charged bytes of subscriptions of ended sessions that are removed before other tasks have their turn: about 450 short ones.
+const SWEEP_BYTES: u64 = 64 << 10;
 
 /// Stream to a node that follows the filters.
 type Follower = mpsc::UnboundedSender<Result<Frame, Status>>;
@@ -36,6 +38,8 @@ pub(crate) struct Filters {
     limit: u64,
     /// Counts the changes that a stream has not taken. They take room of `limit`, so a slow follower slows down new subscriptions.
     unsent: Budget,
+    /// Notified when a session with subscriptions has ended.
+    has_ended: Notify,
     state: Mutex<State>,
 }
 
@@ -58,13 +62,15 @@ struct State {
     is_pattern_refusal_logged: bool,
     /// Streams that receive the changes; closed ones are removed at the next change.
     followers: Vec<Follower>,
+    /// Subscriptions of ended sessions. They stay charged until they are removed.
+    ended: VecDeque<(ConnectionId, Vec<Filter>)>,
 }
 
 impl Filters {
     /// Returns an empty set, whose subscriptions may be charged `limit` bytes.
     pub(crate) fn new(limit: u64) -> Arc<Self> {
         let unsent = Budget::new(usize::try_from(limit).unwrap_or(usize::MAX));
-        Arc::new(Self { limit, unsent, state: Mutex::default() })
+        Arc::new(Self { limit, unsent, has_ended: Notify::new(), state: Mutex::default() })
     }
 
     /// Returns the bytes that the subscriptions are charged, and their limit.
@@ -121,10 +127,26 @@ impl Filters {
 
     /// Removes a subscription and returns whether it existed.
     pub(crate) fn remove(&self, filter: &Filter, connection: ConnectionId) -> bool {
-        let mut state = self.state.lock();
-        let Some(former) = state.tree.remove(filter, &connection) else { return false };
-        state.recount(filter.as_str().into(), Some(former.qos), None, &self.unsent);
-        true
+        self.state.lock().remove(filter, connection, &self.unsent)
+    }
+
+    /// Has [`sweep`](Self::sweep) remove the subscriptions of a session that has ended. Hundreds of sessions with thousands of filters can
+    /// end at once.
+    pub(crate) fn forget(&self, connection: ConnectionId, filters: Vec<Filter>) {
+        if !filters.is_empty() {
+            self.state.lock().ended.push_back((connection, filters));
+            self.has_ended.notify_one();
+        }
+    }
+
+    /// Removes the subscriptions of ended sessions, some at a time. One task per node; it does not end.
+    pub(crate) async fn sweep(self: Arc<Self>) {
+        loop {
+            self.has_ended.notified().await;
+            while self.state.lock().sweep_some(&self.unsent) {
+                tokio::task::yield_now().await;
+            }
+        }
     }
 
     /// Returns the sessions that match the topic, each once. `is_own` tells the publisher's session, for No Local.
@@ -134,6 +156,30 @@ impl Filters {
 }
 
 impl State {
+    fn remove(&mut self, filter: &Filter, connection: ConnectionId, unsent: &Budget) -> bool {
+        let Some(former) = self.tree.remove(filter, &connection) else { return false };
+        self.recount(filter.as_str().into(), Some(former.qos), None, unsent);
+        true
+    }
+
+    /// Removes [`SWEEP_BYTES`] of the subscriptions of ended sessions. Returns whether more are left.
+    fn sweep_some(&mut self, unsent: &Budget) -> bool {
+        let mut bytes = 0;
+        while bytes < SWEEP_BYTES
+            && let Some((connection, filters)) = self.ended.front_mut()
+        {
+            let (connection, filter) = (*connection, filters.pop());
+            if let Some(filter) = filter {
+                bytes += subscription_bytes(filter.as_str());
+                self.remove(&filter, connection, unsent);
+            } else {
+                self.ended.pop_front();
+            }
+        }
+        self.ended.shrink_if_sparse();
+        !self.ended.is_empty()
+    }
+
     /// Returns whether a subscription and its filter fit into `limit` bytes beside the `unsent` ones, and logs the first refusal.
     fn has_memory_for(&mut self, filter: &str, unsent: u64, limit: u64) -> bool {
         let has_room = self.bytes + unsent + subscription_bytes(filter) + route_bytes(filter) <= limit;

@@ -366,6 +366,26 @@ async fn large_wills_are_refused_when_their_memory_is_used_up_and_small_or_prese
     expect_use(&cluster, MemoryKind::Wills, 9100..=10_000, 8 << 10).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_durable_sessions_are_refused_when_their_memory_is_used_up_whatever_their_users() {
+    let cluster = small_node().await;
+    let connect = async |id: &str, expiry| {
+        let request = ConnectRequest { principal: id.into(), clean_start: expiry == 0, ..request(id, expiry) };
+        cluster.sessions(0).connect(request).await.map(|connected| drop(connected.session.end(ENDED)))
+    };
+    // Each is charged about 5 KB, and a shard has 32 KiB.
+    let ids: Vec<String> = clients_of(2, &"x".repeat(1000)).take(8).collect();
+    for id in &ids[..7] {
+        assert_eq!(connect(id, 600).await, Ok(()));
+    }
+    assert_eq!(connect(&ids[7], 600).await, Err(ReasonCode::QuotaExceeded));
+    expect_use(&cluster, MemoryKind::DurableSessions, 35_000..=36_000, 32 << 10).await;
+    assert_eq!(connect(&ids[0], 600).await, Ok(()), "it is present");
+    assert_eq!(connect(&ids[7], 0).await, Ok(()), "it is transient");
+    assert_eq!(connect(&ids[1], 0).await, Ok(()), "it ends its durable session");
+    assert_eq!(connect(&ids[7], 600).await, Ok(()));
+}
+
 /// The node splits such requests into several operations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_with_thousands_of_filters_gets_their_codes_in_order() {

@@ -382,3 +382,14 @@ fn the_work_of_an_operation_grows_with_the_bytes_of_its_filters() {
         assert!(shard.state.work(&operation) > ENTRY_WORK, "it must have an entry of its own");
     }
 }
+
+#[test]
+fn the_work_of_a_qos_2_step_grows_with_the_unreleased_packet_ids_of_its_session() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim("c", 60, 1).owner;
+    let begin = |packet| Operation::BeginQos2 { client: "c".into(), owner, packet };
+    assert_eq!(shard.state.work(&begin(1)), 1);
+    shard.state.apply(Entry { time: 0, operations: (1..=640).map(begin).collect() }, &mut shard.rows);
+    let release = Operation::Release { client: "c".into(), owner, packet: 1 };
+    assert_eq!([begin(1), release].map(|operation| shard.state.work(&operation)), [11, 11]);
+}

@@ -415,7 +415,11 @@ fn view(state: &ShardState) -> String {
     let wills: Vec<_> = state.wills().collect();
     let bytes =
         (state.subscription_bytes(), state.index_bytes(), state.will_bytes(), state.queue_limits(), state.note_bytes);
-    format!("{} {sessions:?} {shares:?} {routes:?} {wills:?} {bytes:?} {}", state.time(), state.unreleased)
+    format!(
+        "{} {sessions:?} {shares:?} {routes:?} {wills:?} {bytes:?} {:?}",
+        state.time(),
+        (state.unreleased, state.session_bytes)
+    )
 }
 
 proptest! {

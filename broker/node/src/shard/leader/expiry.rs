@@ -3,6 +3,7 @@
 //! The expiry of a message is in its body, which may be on disk. So only inboxes that are short of room are searched, each
 //! turn has a budget, and an inbox is read again only when a message in it is due.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 
 use covey_core::shard::{Operation, Session, SessionId, ShardState, Slot};
@@ -15,6 +16,8 @@ use super::sent::{Sent, SentMessages};
 /// Budget of a turn. A message costs 1; reading it from its row costs [`ROW_COST`] and 1 per KiB more.
 const BUDGET: usize = 4096;
 const ROW_COST: usize = 3;
+/// Subscription identifiers of a slot whose decoding costs 1.
+const IDENTIFIERS_PER_COST: usize = 16;
 /// Shard time at which a message without expiry is due.
 const NEVER: u64 = u64::MAX;
 
@@ -73,7 +76,10 @@ impl Expiry {
             let mut pass = former.get(&(id, owner)).copied().unwrap_or(Pass::NEW);
             if turn.budget > 0 {
                 self.last = id;
-                let sequences = turn.search(id, session, &mut pass);
+                let decoded = Cell::new(0);
+                let sequences = turn.search(id, session, &mut pass, &decoded);
+                // Charged afterwards, or a session whose first slots take the whole budget would never get beyond them.
+                turn.budget = turn.budget.saturating_sub(decoded.get());
                 if !sequences.is_empty() {
                     operations.push(Operation::DropExpired { session: id, owner, sequences });
                 }
@@ -98,11 +104,15 @@ fn needs_room(session: &Session, is_memory_short: bool) -> bool {
 }
 
 impl<R: ReadBody> Turn<'_, R> {
-    /// Returns expired messages of one inbox, oldest first.
-    fn search(&mut self, id: SessionId, session: &Session, pass: &mut Pass) -> Vec<InboxSeq> {
+    /// Returns expired messages of one inbox, oldest first. Adds the cost of the slots that it has decoded to `decoded`.
+    fn search(&mut self, id: SessionId, session: &Session, pass: &mut Pass, decoded: &Cell<usize>) -> Vec<InboxSeq> {
         let (sent, now) = (self.sent, self.now);
+        let count = |(_, slot): &(InboxSeq, Slot)| {
+            decoded.update(|cost| cost + 1 + slot.identifiers.len() / IDENTIFIERS_PER_COST);
+        };
+        let slots = |from| session.inbox.from(from).inspect(count);
         // A former leader has sent no more QoS 2 messages than a window holds.
-        let oldest = session.inbox.from(InboxSeq::FIRST).take(BUDGET);
+        let oldest = slots(InboxSeq::FIRST).take(BUDGET);
         let mut held =
             oldest.filter(|(sequence, slot)| sent.before(id, session, *sequence, slot).may_hold_packet_id(slot));
         let first_unsent = *pass.first_unsent.get_or_insert_with(|| {
@@ -110,7 +120,7 @@ impl<R: ReadBody> Turn<'_, R> {
         });
         // A delivery that has begun is completed ([MQTT-4.3.3-7]).
         let unsent = |from| {
-            session.inbox.from(from).filter(|(sequence, slot)| {
+            slots(from).filter(|(sequence, slot)| {
                 let sent = sent.before(id, session, *sequence, slot);
                 !slot.received && sent != Sent::Yes && (*sequence >= first_unsent || !sent.may_hold_packet_id(slot))
             })
@@ -131,6 +141,8 @@ impl<R: ReadBody> Turn<'_, R> {
                 pass.due = pass.due.min(due);
             }
         }
+        // The messages that were passed over stay sent for as long as the session is offline.
+        pass.next = session.inbox.next();
         if pass.due <= now {
             *pass = Pass::NEW;
         }
@@ -151,7 +163,6 @@ impl<R: ReadBody> Turn<'_, R> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
@@ -236,6 +247,21 @@ mod tests {
             state.apply(Entry { time: 1000, operations }, &mut disk.rows);
             assert_eq!(Expiry::default().search(&state, &disk, &sent, 1000).len(), found, "{backlogs}");
         }
+    }
+
+    #[test]
+    fn messages_that_were_sent_cost_their_decoding_once() {
+        let (state, disk) = full(QoS::AtLeastOnce, &[Some(1); 100]);
+        let mut sent = SentMessages::new(&state);
+        sent.note(1, InboxSeq::new(100), &state);
+        let (mut turn, mut pass) =
+            (Turn { state: &state, bodies: &disk, sent: &sent, now: 1000, budget: BUDGET }, Pass::NEW);
+        let costs = [(); 2].map(|()| {
+            let decoded = Cell::new(0);
+            assert_eq!(turn.search(1, state.session(1).unwrap(), &mut pass, &decoded), []);
+            decoded.get()
+        });
+        assert_eq!(costs, [200, 0]);
     }
 
     #[test]

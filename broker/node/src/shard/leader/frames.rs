@@ -60,7 +60,11 @@ impl Leader {
             let session = state.session_of(&claim.client).map(|(_, session)| session);
             let is_new = claim.expiry > 0 && !session.is_some_and(|session| session.profile.durable);
             let former_will = session.and_then(|session| session.profile.will.as_ref());
-            let has_room = (!is_new || self.context.has_room_for_session(state.durable_sessions_of(&claim.principal)))
+            let has_room_for_new = || {
+                state.session_bytes() < self.memory.session_limit()
+                    && self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
+            };
+            let has_room = (!is_new || has_room_for_new())
                 && claim.will.as_ref().is_none_or(|will| self.admit_will(term, will, former_will));
             let due = session.and_then(|session| due_operation(session, term.batch.time()));
             (has_room, session.map_or(0, Session::filter_bytes), due)

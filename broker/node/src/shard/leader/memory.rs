@@ -1,4 +1,4 @@
-//! Limits of the memory that subscriptions, queues and wills take on every replica (docs/adr/0029-queue-memory.md).
+//! Limits of the memory that sessions, subscriptions, queues and wills take on every replica (docs/adr/0029-queue-memory.md).
 //!
 //! Subscriptions and wills are spread evenly, so each shard has an equal part of their limits. A few queues can hold most messages, so
 //! the shards of a node share one limit for those: each may grow by an equal part of what is free, and its leader renews that grant.
@@ -42,6 +42,11 @@ impl Memory {
         2 * self.budget / self.shards()
     }
 
+    /// Returns the bytes of the durable sessions of one shard from which new ones are refused.
+    pub(super) fn session_limit(&self) -> u64 {
+        2 * self.budget / self.shards()
+    }
+
     /// Returns the most bytes of the wills of one shard.
     pub(super) fn will_limit(&self) -> u64 {
         self.budget / self.shards()
@@ -71,6 +76,11 @@ impl Memory {
     /// Returns the use of the limit of subscriptions in the fullest of these shards.
     pub(crate) fn subscription_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
         MemoryUse { used: self.fullest(shards, ShardState::subscription_bytes), limit: self.subscription_limit() }
+    }
+
+    /// Returns the use of the limit of durable sessions in the fullest of these shards.
+    pub(crate) fn session_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
+        MemoryUse { used: self.fullest(shards, ShardState::session_bytes), limit: self.session_limit() }
     }
 
     /// Returns the use of the limit for large wills in the fullest of these shards.

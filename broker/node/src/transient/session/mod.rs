@@ -188,11 +188,9 @@ impl TransientSession {
         self.subscriptions.remove(text).is_some_and(|filter| filters.remove(&filter, self.connection))
     }
 
-    /// Removes the subscriptions from the node's filters, at the end of the session.
-    pub(crate) fn forget(&self, filters: &Filters) {
-        for filter in self.subscriptions.values() {
-            filters.remove(filter, self.connection);
-        }
+    /// Gives the subscriptions to the node's filters for their removal, at the end of the session.
+    pub(crate) fn forget(&mut self, filters: &Filters) {
+        filters.forget(self.connection, std::mem::take(&mut self.subscriptions).into_values().collect());
     }
 
     /// Notes that a subscription awaits retained messages, which are to be read when all nodes know it.

@@ -147,8 +147,23 @@ fn a_removed_subscription_awaits_nothing_and_leaves_room() {
     assert_eq!(session.admit_retained(&request, &retained("a", 1)), Admission::Unwanted);
     assert!(session.requests.is_empty() && !session.queue_requests(vec![request]));
     assert!(session.subscribe(&filters, &other, &filter, OPTIONS, 1).is_some());
+}
+
+#[tokio::test]
+async fn the_subscriptions_of_an_ended_session_are_removed_in_turns_and_stay_charged_until_then() {
+    let filters = Filters::new(u64::MAX);
+    let (mut session, ..) = subscribed(&filters, "a");
+    for text in (0..5000).map(|number| MqttStr::try_from(number.to_string()).unwrap()) {
+        session.subscribe(&filters, &text, &text.parse().unwrap(), OPTIONS, 10_000).unwrap();
+    }
     session.forget(&filters);
-    assert!(filters.matches(&"b".parse().unwrap(), |_| false).is_empty());
+    let (mut sweep, mut turns) = (std::pin::pin!(filters.clone().sweep()), 0);
+    while filters.memory_use().used > 0 && turns < 100 {
+        assert!(futures::poll!(&mut sweep).is_pending());
+        turns += 1;
+    }
+    assert_eq!(turns, 11);
+    assert!(filters.matches(&"a".parse().unwrap(), |_| false).is_empty());
 }
 
 #[test]

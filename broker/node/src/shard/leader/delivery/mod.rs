@@ -167,7 +167,10 @@ impl Deliveries {
         self.expired_cost = 0;
         let mut output = Vec::new();
         for id in std::mem::take(&mut self.postponed) {
-            if let Some(outgoing) = self.sessions.get_mut(&id) {
+            let Some(outgoing) = self.sessions.get_mut(&id) else { continue };
+            if outgoing.is_postponed && outgoing.read_window.is_exceeded() {
+                self.postponed.push_back(id);
+            } else {
                 outgoing.is_postponed = false;
                 output.extend(self.pump(id, state, bodies));
             }
