@@ -54,7 +54,7 @@ impl Backlog {
         let mut step = self.step.lock().await;
         let now = Step { appended: self.log.appended.load(Relaxed), committed: self.log.committed.load(Relaxed) };
         if now.appended - step.appended >= STEP_BYTES {
-            // Boxed, since the caller's future is moved for every entry.
+            // This wait is rare. The box keeps the future of `room` small, which callers create for every entry.
             Box::pin(self.stop.run_until_cancelled(self.complete(*step))).await;
             *step = now;
         }

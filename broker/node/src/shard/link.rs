@@ -37,6 +37,9 @@ pub(crate) enum LinkSender {
     /// The leader is on this node.
     Local(Arc<LeaderEnd>),
     /// The frames go into a stream to another node, each with the charge that ends when the stream takes it.
+    ///
+    /// The channel has no bound of its own. Messages and frames about members count in the windows of the shard's client, and
+    /// other frames follow from the requests of connections, which have bounds in bytes.
     Remote(mpsc::UnboundedSender<(ToShard, Option<Charge>)>),
 }
 

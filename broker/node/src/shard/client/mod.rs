@@ -115,15 +115,15 @@ struct Call {
     _bound: Bound,
 }
 
-/// What bounds the calls of a kind that wait.
+/// A guard that limits the unanswered calls. A call holds it until the call is removed.
 #[derive(Debug)]
 #[expect(dead_code, reason = "its values count until they are dropped")]
 enum Bound {
-    /// The caller does.
+    /// No guard: the caller limits its calls itself.
     None,
-    /// A window, or the budget of the node.
+    /// The call counts in a window or in the budget of the node.
     Charge(Charge),
-    /// The line of its claimant.
+    /// Further claims of the same user and client id wait for this one.
     Turn(Turn),
 }
 

@@ -107,7 +107,7 @@ impl Deliveries {
         let Some((id, session)) = state.session_of(&held.client) else {
             return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
         };
-        if session.profile.owner != held.owner || session.profile.holder.is_none() {
+        if !session.is_held_by(held.owner) {
             return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
         }
         let known = self.sessions.get(&id).is_some_and(|known| known.link == link && known.owner == held.owner);
