@@ -96,10 +96,7 @@ impl AdminService {
                 .collect(),
             groups: node
                 .groups_held()
-                .map(|group| proto::GroupReplica {
-                    group: group.get().into(),
-                    has_leader: node.leader_of(group).is_some(),
-                })
+                .map(|group| proto::GroupReplica { group: group.get().into(), has_leader: node.has_leader(group) })
                 .collect(),
         }
     }

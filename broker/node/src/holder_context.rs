@@ -12,11 +12,16 @@ use tokio_util::sync::CancellationToken;
 use crate::lease::{Grant, HolderContext, Renewal};
 use crate::network::Network;
 use crate::publish::{RetainedMessages, Router};
+use crate::state::MetaReplica;
 use crate::tasks::Tasks;
 use crate::transient::Incoming;
 
 /// Implements [`HolderContext`].
 pub(crate) struct NodeHolderContext {
+    /// This node.
+    pub(crate) node: NodeId,
+    /// Its replica of meta.
+    pub(crate) meta: Arc<MetaReplica>,
     /// Reaches the meta leader and the other nodes.
     pub(crate) network: Arc<Network>,
     /// Shards, streams to other nodes, and sessions, whose numbers begin again with each epoch.
@@ -41,6 +46,10 @@ impl HolderContext for NodeHolderContext {
 
     fn reaches(&self) -> Vec<NodeId> {
         self.router.peers.heard(self.lease / 2)
+    }
+
+    fn last_incarnation(&self) -> Option<u64> {
+        self.meta.state.read().member(self.node)?.incarnation
     }
 
     fn fetch_filters(&self) -> BoxFuture<'static, ()> {

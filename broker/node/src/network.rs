@@ -109,7 +109,7 @@ impl Network {
 
     /// Asks all other members for their reports. A member that does not answer within `timeout` has `None`.
     pub(crate) async fn reports(&self, timeout: Duration) -> Reports {
-        let others: Vec<NodeId> = self.meta.roster().nodes().filter(|node| *node != self.node).collect();
+        let others: Vec<NodeId> = self.meta.roster(&self.raft).nodes().filter(|node| *node != self.node).collect();
         let ask = |node| async move { (node, tokio::time::timeout(timeout, self.report(node)).await.ok().flatten()) };
         join_all(others.into_iter().map(ask)).await.into_iter().collect()
     }
@@ -140,7 +140,7 @@ impl Network {
     /// Returns the node to ask for the shard's leader. Without a replica of the shard, this node cannot know who leads it and
     /// asks one member after the other, the shard's voters first; a node that does not lead closes the link at once.
     fn leader_candidate(&self, shard: ShardId, attempt: usize) -> Option<NodeId> {
-        let (group, roster) = (GroupId::shard(shard), self.meta.roster());
+        let (group, roster) = (GroupId::shard(shard), self.meta.roster(&self.raft));
         if has_replica(&self.raft, self.node, group, &roster) {
             return self.raft.leadership(group).borrow().leader;
         }

@@ -177,9 +177,9 @@ impl Node {
         self.meta.members_by_ordinal()
     }
 
-    /// Returns the members that were not removed, and which of them retire, as of the meta entries applied here.
+    /// Returns the members that were not removed, and which of them may vote, as of the meta entries applied here.
     pub(crate) fn roster(&self) -> Roster {
-        self.meta.roster()
+        self.meta.roster(&self.raft)
     }
 
     /// Returns the number of nodes that the cluster is to have, as of the meta entries applied here; `None` if it was

@@ -132,7 +132,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor);
         let node = Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build();
-        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal }, identity.incarnation());
+        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal }, identity.clone());
         let membership = Membership::new(node.clone(), identity, pool);
         membership.resume_formation();
         node.tasks.spawn_lasting("membership", membership.clone().run());
@@ -241,7 +241,7 @@ impl Parts {
     }
 }
 
-fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
+fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
     spawn_leaders(node, inputs.leaders, inputs.judge, &inputs.fatal);
     for client in &node.router.shards {
         let run = client.clone().run(node.network.clone(), node.router.sessions.clone(), node.tasks.shutdown().clone());
@@ -258,6 +258,8 @@ fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
     };
     node.tasks.spawn_lasting("lease grantor", grantor.run());
     let context = NodeHolderContext {
+        node: node.id,
+        meta: node.meta.clone(),
         network: node.network.clone(),
         router: node.router.clone(),
         retained: node.retained.clone(),
@@ -269,8 +271,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, incarnation: u64) {
     let holder = Holder {
         lease: node.lease.clone(),
         raft: node.raft.clone(),
-        node: node.id,
-        incarnation,
+        identity,
         duration: fence.lease,
         close_clients_after: fence.close_clients_after,
         context: Arc::new(context),

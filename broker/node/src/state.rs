@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_core::shard::{Effect, Entry, Outcome};
 use covey_core::{Unreadable, meta, retained, shard};
-use covey_raft::{Rows, StateMachine, StoreError};
-use covey_types::{NodeId, Ordinal};
+use covey_raft::{RaftGroups, Rows, StateMachine, StoreError};
+use covey_types::{GroupId, NodeId, Ordinal};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 
@@ -163,9 +163,10 @@ impl MetaReplica {
         state.present_members().map(|(node, member)| (member.ordinal, node)).collect()
     }
 
-    /// Returns the members that were not removed, and which of them retire.
-    pub(super) fn roster(&self) -> Roster {
-        Roster::of(&self.state.read())
+    /// Returns the members that were not removed, and which of them may vote.
+    pub(super) fn roster(&self, raft: &RaftGroups) -> Roster {
+        let roster = Roster::of(&self.state.read());
+        roster.with_one_voter_of_two(|node| raft.status(GroupId::META).voters.contains_key(&node))
     }
 
     /// Returns a receiver that is notified when members or epochs may have changed. Routes do not count.

@@ -15,6 +15,7 @@ use tracing::{debug, info, trace, warn};
 use super::validity::{Lease, State};
 use super::wire::{Grant, Renewal, Verdict};
 use crate::clock;
+use crate::membership::Identity;
 
 /// Callbacks of the holder into the node.
 pub(crate) trait HolderContext: Send + Sync + 'static {
@@ -24,6 +25,8 @@ pub(crate) trait HolderContext: Send + Sync + 'static {
     fn reaches(&self) -> Vec<NodeId>;
     /// Waits until the filters of all other nodes' transient sessions are known here, as of a point after the call.
     fn fetch_filters(&self) -> BoxFuture<'static, ()>;
+    /// Returns the highest incarnation of this node that has got an epoch, as of the meta entries applied here.
+    fn last_incarnation(&self) -> Option<u64>;
     /// Handles a new epoch: numbers begin at 1.
     fn on_epoch(&self, epoch: NodeEpoch);
     /// Handles the end of an epoch: its clients are closed.
@@ -37,10 +40,8 @@ pub(crate) struct Holder<S> {
     pub lease: Arc<Lease>,
     /// Access to meta.
     pub raft: RaftGroups,
-    /// This node.
-    pub node: NodeId,
-    /// Number of this process start.
-    pub incarnation: u64,
+    /// This node and this process.
+    pub identity: Arc<Identity>,
     /// Length of a lease.
     pub duration: Duration,
     /// Time after the end of a lease at which the epoch ends.
@@ -106,7 +107,9 @@ type Asking = FuturesUnordered<BoxFuture<'static, Option<Grant>>>;
 impl<S: HolderContext> Holder<S> {
     /// Runs until shutdown: takes an epoch, renews its lease, ends it when it is lost for good, and takes the next.
     pub(crate) async fn run(self) {
-        let mut former = None;
+        // The first epoch is never used. A restored disk repeats the number of a start, and meta answers it with the open epoch of
+        // that other process. Shards would take the messages of this one for repetitions, and acknowledge them without storing them.
+        let mut former = self.take_epoch(None).await;
         while let Some(epoch) = self.take_epoch(former).await {
             info!(epoch = epoch.get(), "epoch begun");
             self.context.on_epoch(epoch);
@@ -124,12 +127,13 @@ impl<S: HolderContext> Holder<S> {
 
     /// Proposes `NodeUp` until meta assigns an epoch; `None` at shutdown.
     async fn take_epoch(&self, former: Option<NodeEpoch>) -> Option<NodeEpoch> {
-        let mut known = None;
+        let (node, incarnation, mut known) = (self.identity.node(), self.identity.incarnation(), None);
         loop {
-            let command = Command::NodeUp { node: self.node, incarnation: self.incarnation, former }.encode();
+            let command = Command::NodeUp { node, incarnation, former }.encode();
             // A repetition is harmless. A leader that is cut off may never answer.
             let asked = tokio::time::timeout(self.duration, self.raft.propose_at_leader(GroupId::META, command));
             let answer = tokio::select! {
+                biased;
                 () = self.shutdown.cancelled() => return None,
                 answer = asked => answer.unwrap_or(Err(ProposeError::Unknown)),
             };
@@ -138,6 +142,9 @@ impl<S: HolderContext> Holder<S> {
                 Err(obstacle) => obstacle,
             };
             debug!(?answer, "no epoch yet");
+            if let Some(last) = self.context.last_incarnation() {
+                self.identity.end_if_started_before(last);
+            }
             if known.replace(obstacle) != Some(obstacle) {
                 info!(obstacle, "no epoch yet; asking again");
             }
@@ -206,7 +213,8 @@ impl<S: HolderContext> Holder<S> {
     /// Tells the meta leader how far this node has applied meta, for which SUBACKs wait. With a `sequence` it asks for a lease.
     fn send(&self, epoch: NodeEpoch, sequence: Option<u64>) -> BoxFuture<'static, Option<Grant>> {
         let applied = *self.raft.applied(GroupId::META).borrow();
-        self.context.renew(Renewal { node: self.node, epoch, sequence, applied, reaches: self.context.reaches() })
+        let (node, reaches) = (self.identity.node(), self.context.reaches());
+        self.context.renew(Renewal { node, epoch, sequence, applied, reaches })
     }
 
     /// Extends the lease that is in use or in preparation, or begins a new one.

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tracing::warn;
 use uuid::Uuid;
 
-use super::disks::{self, Disk, Disks};
+use super::disks::{self, Disk, Disks, Outdated};
 use super::form::{self, FirstMembers};
 
 /// Reason why this process must end, as another node has said.
@@ -148,6 +148,14 @@ impl Identity {
             }
             // The sender lives as long as `self`.
             drop(reason.changed().await);
+        }
+    }
+
+    /// Makes this process end if the cluster knows a later start of its disk, which is then an older copy. It would get no epoch.
+    pub(crate) fn end_if_started_before(&self, known: u64) {
+        if known > self.incarnation {
+            let reason = Outdated::Start { known, found: self.incarnation }.to_string();
+            self.obsolete.send_replace(Some(Obsolete::Outdated { reason }));
         }
     }
 

@@ -75,8 +75,8 @@ impl Membership {
             }
         }
         silent.retain(|ordinal| *ordinal != wanted.1);
-        // The former disk counts as lost.
-        ((silent.len() + 1) * 2 >= members.len()).then(|| {
+        // The former disk counts as lost. Of two members only this one votes.
+        (!silent.is_empty() && (silent.len() + 1) * 2 >= members.len()).then(|| {
             let silent: Vec<String> = silent.iter().map(Ordinal::to_string).collect();
             format!("needs a majority without the lost disk and waits for node {}", silent.join(", "))
         })

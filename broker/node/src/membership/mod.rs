@@ -74,12 +74,29 @@ impl Membership {
 
     /// Answers a hello of another node, which has called from this address. A node that has left is told so.
     pub(crate) fn on_hello(&self, hello: &proto::HelloRequest, from: IpAddr) -> proto::HelloReply {
-        let reply = self.identity.on_hello(hello);
-        let left = reply.refused.is_empty() && self.node.meta.state.read().has_left(NodeId::new(hello.node_id));
-        if reply.refused.is_empty() && !left {
-            self.pool.on_call(Ordinal::new(hello.ordinal), from);
+        let (reply, node) = (self.identity.on_hello(hello), NodeId::new(hello.node_id));
+        if !reply.refused.is_empty() {
+            return reply;
         }
-        proto::HelloReply { left, ..reply }
+        if self.node.meta.state.read().has_left(node) {
+            return proto::HelloReply { left: true, ..reply };
+        }
+        if self.is_replaced(node) {
+            let refused = format!("another disk has replaced this one as that of node {}", hello.ordinal);
+            warn!(%node, ordinal = hello.ordinal, refused, "refused a node's hello");
+            // A shard that this node does not hold may need the disk for its majority.
+            let outdated = self.node.groups_held().eq(self.node.groups());
+            return proto::HelloReply { refused, outdated, ..reply };
+        }
+        self.pool.on_call(Ordinal::new(hello.ordinal), from);
+        reply
+    }
+
+    /// Returns whether a node was removed, and votes in no group that this node holds. Two disks that a recovery has given up are a
+    /// majority of the voters that they know, so their entries must not reach the groups here.
+    fn is_replaced(&self, node: NodeId) -> bool {
+        let is_removed = self.node.meta.state.read().member(node).is_some_and(|member| member.removed);
+        is_removed && !self.node.groups_held().any(|group| self.node.group_status(group).voters.contains_key(&node))
     }
 
     /// Returns what this node tells others about itself.

@@ -14,8 +14,10 @@ type Members = BTreeMap<NodeId, Member>;
 /// The members of the cluster that were not removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Roster {
-    /// Members that stay.
+    /// Members that stay and may vote.
     pub staying: BTreeMap<Ordinal, NodeId>,
+    /// The second member while only two stay. It is a learner of every group until a third one joins.
+    pub second: Option<(Ordinal, NodeId)>,
     /// Members that are to leave: they serve their clients, but hold no replica of a shard and vote in no group.
     pub retiring: BTreeMap<Ordinal, NodeId>,
 }
@@ -31,9 +33,18 @@ impl Roster {
         roster
     }
 
+    /// Of two members, lets only the one vote that `votes` in meta already. A group with two voters stops for good if either disk is lost.
+    pub(crate) fn with_one_voter_of_two(mut self, votes: impl Fn(NodeId) -> bool) -> Self {
+        if self.staying.len() == 2 {
+            let second = self.staying.iter().rev().min_by_key(|(_, node)| votes(**node)).map(|(ordinal, _)| *ordinal);
+            self.second = second.and_then(|ordinal| self.staying.remove_entry(&ordinal));
+        }
+        self
+    }
+
     /// Node ids of all members.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.staying.values().chain(self.retiring.values()).copied()
+        self.staying.values().chain(self.retiring.values()).copied().chain(self.second.map(|(_, node)| node))
     }
 
     /// Returns whether there are no members, as before the cluster is formed.
@@ -42,21 +53,22 @@ impl Roster {
     }
 }
 
-/// Returns voters and learners of a group. A shard has [`SHARD_VOTERS`] voters, chosen in turn by shard number, and no
-/// learners. Meta and retained have an odd number of voters, at most five; the other members are learners, since they
+/// Returns voters and learners of a group. A shard has [`SHARD_VOTERS`] voters, chosen in turn by shard number. Meta
+/// and retained have an odd number of voters, at most five; the other members are learners, since they
 /// need these groups to serve clients. A retiring member is a voter of no group.
 pub(crate) fn voters_of(group: GroupId, roster: &Roster) -> (Members, Members) {
     let members = |part: &BTreeMap<Ordinal, NodeId>| -> Vec<(NodeId, Member)> {
         part.iter().map(|(ordinal, node)| (*node, Member { ordinal: *ordinal })).collect()
     };
     let staying = members(&roster.staying);
+    let second = roster.second.iter().map(|(ordinal, node)| (*node, Member { ordinal: *ordinal }));
     if let Some(shard) = group.as_shard() {
         let voters = staying.iter().cycle().skip(first_voter(shard, roster)).take(SHARD_VOTERS.min(staying.len()));
-        return (voters.copied().collect(), Members::new());
+        return (voters.copied().collect(), second.collect());
     }
     let odd = if staying.len().is_multiple_of(2) { staying.len().saturating_sub(1) } else { staying.len() };
     let voters = odd.clamp(1, 5).min(staying.len());
-    let learners = staying.iter().skip(voters).copied().chain(members(&roster.retiring));
+    let learners = staying.iter().skip(voters).copied().chain(second).chain(members(&roster.retiring));
     (staying.iter().take(voters).copied().collect(), learners.collect())
 }
 
@@ -92,7 +104,7 @@ mod tests {
     /// Returns a roster of `count` members, of which those from `size` on retire.
     fn roster(count: u32, size: u32) -> Roster {
         let member = |ordinal: u32| (Ordinal::new(ordinal), NodeId::new(u64::from(ordinal) + 100));
-        Roster { staying: (0..size).map(member).collect(), retiring: (size..count).map(member).collect() }
+        Roster { staying: (0..size).map(member).collect(), second: None, retiring: (size..count).map(member).collect() }
     }
 
     fn members(count: u32) -> Roster {

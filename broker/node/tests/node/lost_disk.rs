@@ -232,3 +232,132 @@ async fn a_meta_leader_that_has_lost_its_majority_refuses_a_join() {
     let reply = within("the join is answered", Box::pin(membership.on_join(&request))).await;
     assert_ne!(reply.refused, "");
 }
+
+/// Restores an older disk of node 0, on which it has started `starts` times less, as docs/recovery.md does it for a whole cluster.
+/// The workers have ten messages.
+async fn restored_without_a_trace(starts: usize) -> TestCluster {
+    let mut cluster = TestCluster::formed(3).await;
+    subscribe_workers(&cluster).await;
+    cluster.stop(0).await;
+    let copy = cluster.copy_disk(0);
+    for _ in 1..starts {
+        cluster.start(0).await;
+        cluster.stop(0).await;
+    }
+    cluster.start(0).await;
+    let publisher = cluster.admitted(0, "publisher").await;
+    for number in 0..10 {
+        publish(&publisher.session, number).await;
+    }
+    until("the other nodes have every entry", || {
+        let last = |ordinal: usize, group| cluster.node(ordinal).group_status(group).last;
+        cluster.node(0).groups().all(|group| last(0, group) == last(1, group) && last(0, group) == last(2, group))
+    })
+    .await;
+    for ordinal in [0, 1, 2] {
+        cluster.stop(ordinal).await;
+    }
+    cluster.replace_disk(0, copy);
+    for ordinal in [0, 1, 2] {
+        cluster.delete(ordinal, "disks");
+    }
+    for ordinal in [0, 1, 2] {
+        cluster.start(ordinal).await;
+    }
+    cluster
+}
+
+/// Waits until a node learns that its disk is outdated, and returns the reason.
+async fn outdated(cluster: &TestCluster, ordinal: usize) -> String {
+    let identity = cluster.nodes[ordinal].as_ref().unwrap().membership.identity();
+    let told = tokio::time::timeout(Duration::from_secs(30), identity.obsolete()).await;
+    let Ok(Obsolete::Outdated { reason }) = told else { panic!("node {ordinal} was told {told:?}") };
+    reason
+}
+
+/// The restored disk repeats the number of a start, whose epoch is still open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_node_does_not_continue_the_epoch_of_another_process() {
+    let cluster = restored_without_a_trace(1).await;
+    let publisher = cluster.admitted(0, "publisher").await;
+    for number in 10..20 {
+        publish(&publisher.session, number).await;
+    }
+    publish(&cluster.admitted(1, "another").await.session, 20).await;
+    all_arrive(&cluster, 1, 21).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_node_that_gets_no_epoch_ends_and_serves_after_its_restart() {
+    let mut cluster = restored_without_a_trace(2).await;
+    let reason = outdated(&cluster, 0).await;
+    assert!(reason.contains("start 2 of the disk, and another process was start 3"), "{reason}");
+    cluster.stop(0).await;
+    cluster.start(0).await;
+    publish(&cluster.admitted(0, "publisher").await.session, 10).await;
+    all_arrive(&cluster, 1, 11).await;
+}
+
+/// The two disks are a majority of the voters that they know.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disks_that_a_recovery_gave_up_are_refused_when_they_turn_up() {
+    let mut cluster = TestCluster::formed(3).await;
+    let mut found = vec![];
+    for ordinal in [0, 1] {
+        cluster.stop(ordinal).await;
+        found.push(cluster.copy_disk(ordinal));
+        cluster.lose_disk(ordinal);
+    }
+    cluster.stop(2).await;
+    cluster.recover(2).await;
+    for ordinal in [0, 1] {
+        cluster.start(ordinal).await;
+    }
+    cluster.all_serve().await;
+    cluster.settled().await;
+    for (ordinal, disk) in found.into_iter().enumerate() {
+        cluster.stop(ordinal).await;
+        cluster.replace_disk(ordinal, disk);
+    }
+    for ordinal in [0, 1] {
+        cluster.start(ordinal).await;
+    }
+    for ordinal in [0, 1] {
+        let reason = outdated(&cluster, ordinal).await;
+        assert!(reason.contains("another disk has replaced"), "{reason}");
+    }
+}
+
+/// Of two voters neither could be lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_second_of_two_members_may_lose_its_disk() {
+    for (first, second, third) in [(0, 1, 2), (2, 0, 1)] {
+        let mut cluster = TestCluster::fresh(3).await;
+        cluster.stop(second).await;
+        cluster.stop(third).await;
+        cluster.form().await;
+        let worker = cluster.admitted(first, "worker").await;
+        worker.session.subscribe(vec![filter("jobs")]).await;
+        worker.session.end(BROKEN);
+        // The newcomer is a member with its first disk, and then with its second.
+        for job in ["0", "1"] {
+            cluster.start(second.try_into().unwrap()).await;
+            cluster.all_serve().await;
+            cluster.settled().await;
+            let publisher = cluster.admitted(second, "publisher").await;
+            assert_eq!(publisher.session.publish(message("jobs", job), None).await, Published::Accepted);
+            let has_copies = || cluster.node(second).groups_held().eq(cluster.node(second).groups());
+            until("the newcomer has a copy of every group", has_copies).await;
+            cluster.stop(second).await;
+            cluster.lose_disk(second);
+        }
+        for ordinal in [second, third] {
+            cluster.start(ordinal.try_into().unwrap()).await;
+        }
+        cluster.all_serve().await;
+        cluster.settled().await;
+        cluster.stop(first).await;
+        let mut worker = cluster.admitted(third, "worker").await;
+        assert_eq!([receive(&mut worker).await.0, receive(&mut worker).await.0], ["0", "1"]);
+    }
+}

@@ -324,6 +324,12 @@ impl TestCluster {
         self.dirs[ordinal] = disk;
     }
 
+    /// Deletes a file on the disk of a stopped node.
+    pub(crate) fn delete(&self, ordinal: usize, file: &str) {
+        assert!(self.nodes[ordinal].is_none());
+        std::fs::remove_file(self.dirs[ordinal].path().join(file)).unwrap();
+    }
+
     /// Returns when a file on the disk of a node was written last; `None` if it does not exist.
     pub(crate) fn written(&self, ordinal: usize, file: &str) -> Option<SystemTime> {
         self.dirs[ordinal].path().join(file).metadata().ok()?.modified().ok()

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use covey_node::Node;
-use covey_types::{GroupId, NodeId};
+use covey_types::NodeId;
 use tokio::time::timeout;
 use tracing::info;
 
@@ -134,7 +134,9 @@ impl Operator {
             return Step::Wait;
         }
         let nodes: Vec<&Node> = pods.iter().copied().filter_map(Machine::answering).collect();
-        let (shrinks, are_ready) = (self.replicas > self.wanted, pods.iter().copied().all(Machine::is_ready));
+        let gone = members_of(nodes.iter().copied()).into_iter().find(|(ordinal, _)| *ordinal >= self.replicas);
+        let (shrinks, are_ready) =
+            (self.replicas > self.wanted || gone.is_some(), pods.iter().copied().all(Machine::is_ready));
         let wanted: u32 = self.wanted.try_into().unwrap();
         // Before the first Resize any node may join, so a cluster that grows need not know its size.
         if nodes.iter().any(|node| node.cluster_size().map_or(shrinks, |size| size != wanted)) {
@@ -142,7 +144,6 @@ impl Operator {
             let raises = told().any(|size| size < wanted) && told().all(|size| size <= wanted);
             return if shrinks && !raises && !are_ready { Step::Wait } else { Step::Tell(Change::Resize(wanted)) };
         }
-        let gone = members_of(nodes.iter().copied()).into_iter().find(|(ordinal, _)| *ordinal >= self.replicas);
         match gone {
             Some((_, node)) if have_moved(&nodes) => Step::Tell(Change::Leave(node)),
             None if !shrinks => Step::Done,
@@ -187,12 +188,12 @@ fn members_of<'a>(nodes: impl Iterator<Item = &'a Node>) -> BTreeSet<(usize, Nod
 
 /// Returns whether each group has a leader and the voters that it is to have.
 fn have_moved(nodes: &[&Node]) -> bool {
-    let groups: BTreeSet<GroupId> = nodes.iter().copied().flat_map(Node::groups_held).collect();
-    nodes.iter().copied().flat_map(Node::groups_led).count() == groups.len()
+    let led = nodes.iter().copied().flat_map(Node::groups_led).count();
+    nodes.first().is_some_and(|node| node.groups().count() == led)
         && nodes.iter().all(|node| node.groups_changing().next().is_none())
 }
 
 /// Returns whether the node knows the leaders of its groups, and no voter is behind in those that it leads.
 fn is_settled(node: &Node) -> bool {
-    node.groups_held().all(|group| node.leader_of(group).is_some()) && node.voters_behind().is_empty()
+    node.groups_held().all(|group| node.has_leader(group)) && node.voters_behind().is_empty()
 }

@@ -180,7 +180,7 @@ impl Leader {
     /// Returns all shards but those that this node has given up and not unloaded yet. An empty one counts in any case, because the
     /// node may get its replica, and fill it, before the next call.
     pub(super) fn held_shards(&self) -> Vec<ShardId> {
-        let roster = self.meta.roster();
+        let roster = self.meta.roster(&self.raft);
         let is_held = |shard: &ShardId| {
             self.memory.index_bytes(&[*shard]) == 0
                 || has_replica(&self.raft, self.raft.node(), GroupId::shard(*shard), &roster)
@@ -191,7 +191,7 @@ impl Leader {
     /// Frees the memory of the shard if this node has no replica of it any more.
     pub(super) async fn unload_if_given_up(&self) {
         let group = GroupId::shard(self.shard);
-        if !has_replica(&self.raft, self.raft.node(), group, &self.meta.roster()) {
+        if !has_replica(&self.raft, self.raft.node(), group, &self.meta.roster(&self.raft)) {
             self.raft.unload(group).await;
         }
     }
