@@ -4,29 +4,22 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::metrics::{self, Metrics};
+use crate::metrics::Metrics;
 use crate::readiness::Readiness;
 
 /// Serves the HTTP port until shutdown.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>, readiness: Readiness, shutdown: CancellationToken) {
     let router = Router::new()
-        .route("/metrics", get(show_metrics).with_state(metrics))
+        .route("/metrics", covey_contract::http::metrics(move || metrics.encode()))
         .route("/livez", get(|| async { "ok\n" }))
         .route("/readyz", get(show_readiness).with_state(readiness));
     covey_contract::http::serve(listener, router, shutdown).await;
-}
-
-async fn show_metrics(State(metrics): State<Arc<Metrics>>) -> Response {
-    match metrics.encode() {
-        Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
-    }
 }
 
 async fn show_readiness(State(readiness): State<Readiness>) -> Response {

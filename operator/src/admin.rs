@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use covey_contract::chains::ShortChains;
 use covey_contract::names;
 use covey_contract::proto::admin_client::AdminClient;
 use covey_contract::proto::inspect_client::InspectClient;
@@ -211,7 +212,7 @@ fn bounded<T>(message: T, timeout: Duration) -> tonic::Request<T> {
 /// Verifies a certificate as rustls does, and that it names the broker role of the cluster.
 #[derive(Debug)]
 struct BrokerVerifier {
-    inner: Arc<WebPkiServerVerifier>,
+    inner: ShortChains<WebPkiServerVerifier>,
     uri: String,
     /// Set by each handshake; see [`Client::is_foreign`].
     is_foreign: Arc<AtomicBool>,
@@ -230,7 +231,7 @@ impl BrokerVerifier {
         let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
             .build()
             .map_err(|error| Error::Prepare(error.to_string()))?;
-        Ok(Self { inner, uri: names::broker_uri(&credentials.cluster_uid), is_foreign })
+        Ok(Self { inner: ShortChains(inner), uri: names::broker_uri(&credentials.cluster_uid), is_foreign })
     }
 }
 

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
+use axum::http::StatusCode;
 use axum::routing::get;
 use covey_contract::listen::listen;
 use parking_lot::Mutex;
@@ -35,7 +34,6 @@ impl Readiness {
 
 #[derive(Debug, Clone)]
 struct Shared {
-    metrics: Metrics,
     readiness: Readiness,
     liveness: Liveness,
 }
@@ -52,22 +50,12 @@ pub async fn serve(
     shutdown: CancellationToken,
 ) -> std::io::Result<()> {
     let app = Router::new()
-        .route("/metrics", get(render))
         .route("/healthz", get(|State(shared): State<Shared>| async move { health(&shared.liveness, Instant::now()) }))
         .route("/readyz", get(ready))
-        .with_state(Shared { metrics, readiness, liveness });
+        .with_state(Shared { readiness, liveness })
+        .route("/metrics", covey_contract::http::metrics(move || metrics.render()));
     covey_contract::http::serve(listen(address)?, app, shutdown).await;
     Ok(())
-}
-
-async fn render(State(shared): State<Shared>) -> impl IntoResponse {
-    match shared.metrics.render() {
-        Ok(text) => (StatusCode::OK, [(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text),
-        Err(error) => {
-            let text = error.to_string().into_bytes();
-            (StatusCode::INTERNAL_SERVER_ERROR, [(header::CONTENT_TYPE, "text/plain")], text)
-        }
-    }
 }
 
 fn health(liveness: &Liveness, now: Instant) -> (StatusCode, String) {

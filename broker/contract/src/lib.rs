@@ -4,6 +4,7 @@
 pub mod access;
 pub mod address;
 pub mod bans;
+pub mod chains;
 pub mod config;
 pub mod http;
 pub mod listen;

@@ -4,6 +4,7 @@
 //! log with [`LogLimit`], as the ports for peers and the operator do. Invariant: the memory for addresses is bounded.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -123,6 +124,16 @@ impl LogLimit {
         bucket.take(1, now);
         Some(std::mem::take(left_out))
     }
+}
+
+/// Bytes that are logged of a problem that a stranger causes. An error can quote a user name or a part of a certificate.
+pub const PROBLEM_BYTES: usize = 1024;
+
+/// Returns the beginning of a text for the log, of at most `bytes`.
+pub fn cut(text: &dyn Display, bytes: usize) -> String {
+    let mut text = text.to_string();
+    text.truncate(text.floor_char_boundary(bytes));
+    text
 }
 
 /// Returns the key under which an address counts: IPv4 as it is, IPv6 by its /64.

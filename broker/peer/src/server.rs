@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use covey_contract::proto::HelloRequest;
-use covey_contract::rate::LogLimit;
+use covey_contract::rate::{LogLimit, PROBLEM_BYTES, cut};
 use covey_contract::strangers::{MAX_STRANGERS, Strangers};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -190,6 +190,7 @@ async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sende
 
 /// Logs a refused connection. Any host that reaches the port can cause that, so lines above the limit have the level debug.
 fn log_refusal(lines: &LogLimit, address: SocketAddr, error: &HandshakeError, role: Role) {
+    let error = cut(error, PROBLEM_BYTES);
     if let Some(left_out) = lines.take_line() {
         warn!(%address, %error, ?role, left_out = (left_out > 0).then_some(left_out), "connection refused");
     } else {

@@ -2,19 +2,8 @@
 //!
 //! Invariant: each place that logs has a bounded rate, and its lines have a bounded length.
 
-use std::fmt::Display;
-
 /// Bytes that are logged of a user name.
 pub(super) const NAME_BYTES: usize = 256;
-/// Bytes that are logged of a problem. The error of a database can quote the user name.
-pub(super) const PROBLEM_BYTES: usize = 1024;
-
-/// Returns the beginning of a text, of at most `bytes`.
-pub(super) fn cut(text: &dyn Display, bytes: usize) -> String {
-    let mut text = text.to_string();
-    text.truncate(text.floor_char_boundary(bytes));
-    text
-}
 
 /// Logs why a login failed, at level Debug if there are too many. Each use of the macro has its own limit, so that a flood of one
 /// kind hides no line of another.
@@ -22,8 +11,8 @@ macro_rules! log_refusal {
     ($username:expr, $field:ident = $problem:expr, $message:literal) => {{
         use std::sync::LazyLock;
 
-        use covey_contract::rate::LogLimit;
-        use $crate::access::refusals::{NAME_BYTES, PROBLEM_BYTES, cut};
+        use covey_contract::rate::{LogLimit, PROBLEM_BYTES, cut};
+        use $crate::access::refusals::NAME_BYTES;
 
         static LIMIT: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
         let (username, text) = (cut(&$username, NAME_BYTES), cut(&$problem, PROBLEM_BYTES));

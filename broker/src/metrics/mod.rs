@@ -23,9 +23,6 @@ pub use self::label::{
 pub use self::parts::{Access, Clients, Cluster, Group, Messages, Node, Raft, Sessions, Storage, Subscribers};
 use self::register::Registrar;
 
-/// Value of the header `Content-Type` for [`Metrics::encode`].
-pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
-
 /// Interval at which the lag of the runtime is measured.
 const LAG_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use covey_contract::rate::LogLimit;
+use covey_contract::rate::{LogLimit, PROBLEM_BYTES, cut};
 use tracing::{debug, info};
 
 use super::close::Rejected;
@@ -24,7 +24,7 @@ impl Default for RefusalLog {
 impl RefusalLog {
     /// Logs a refusal, at level Debug if there are too many. `peer` is `None` if the span has it.
     pub(crate) fn write(&self, peer: Option<IpAddr>, rejected: Rejected, detail: &dyn Display) {
-        let (peer, reason) = (peer.map(tracing::field::display), rejected.text());
+        let (peer, reason, detail) = (peer.map(tracing::field::display), rejected.text(), cut(detail, PROBLEM_BYTES));
         if let Some(left_out) = self.take_line(rejected) {
             info!(peer, reason, %detail, left_out = (left_out > 0).then_some(left_out), "connection refused");
         } else {

@@ -5,7 +5,6 @@
 
 mod clients;
 mod revocation;
-mod short_chains;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::digest::{SHA256, digest};
+use covey_contract::chains::ShortChains;
 use covey_contract::config::{ClientAuth, Listener};
 use covey_contract::names;
 use rustls::client::verify_server_name;
@@ -31,7 +31,6 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 pub(crate) use self::clients::ClientCertificate;
 use self::clients::{Clients, Trust};
 use self::revocation::Lists;
-use self::short_chains::ShortChains;
 use super::tickets::Tickets;
 
 /// Interval between reads of the folder.

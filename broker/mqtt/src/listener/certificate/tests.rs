@@ -202,6 +202,23 @@ async fn a_chain_that_is_padded_is_refused() {
     }
 }
 
+/// webpki would try every order of these authorities.
+#[tokio::test]
+async fn a_chain_that_repeats_a_subject_often_is_refused() {
+    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+    authority.write(&folder, 2999);
+    std::fs::write(folder.path().join(names::CLIENT_CA), &authority.pem).unwrap();
+    let (listener, mut client) = (open(&folder, ClientAuth::Required), ClientConfig::clone(&authority.client(Some(1))));
+    let own = client.client_auth_cert_resolver.resolve(&[], &[SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
+    for (names, is_admitted) in [("abcdefgh", true), ("aaabc", true), ("aaaa", false), ("aabbcc", false)] {
+        let others = names.chars().map(|name| Authority::named(&name.to_string()).pem);
+        let mut chain = CertifiedKey::clone(&own);
+        chain.cert.extend(others.map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()));
+        client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(chain));
+        assert_eq!(connect(&listener, &Arc::new(client.clone())).await.is_ok(), is_admitted, "{names}");
+    }
+}
+
 #[tokio::test]
 async fn clients_prove_who_they_are_where_they_have_to() {
     let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());

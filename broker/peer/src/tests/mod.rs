@@ -1,5 +1,7 @@
 //! TCP connections over loopback, with generated certificates.
 
+mod chains;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
