@@ -264,7 +264,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
         // Frees its seat before the client learns of the end.
         self.pace = None;
-        let Self { context, version, session, mut output, slot, .. } = self;
+        let Self { context, version, session, mut output, slot, memory, .. } = self;
         // A client that has sent DISCONNECT may wait for the close and then connect to another node, which must find its will
         // dropped ([MQTT-3.14.4-3]).
         let committed = session.end(ending.ended).filter(|_| ending.closed == Closed::Client);
@@ -280,6 +280,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 context.observer.sent(&packet);
             }
         }
+        output.charge_rest(memory.budget());
         let reads_nothing =
             matches!(ending.closed, Closed::WriteTimeout | Closed::MemoryLimit) && output.stalled().is_some();
         (slot, (!reads_nothing).then_some((output, committed)))

@@ -59,6 +59,7 @@ fn limits() -> Limits {
         flapping: None,
         response_information: None,
         connect_timeout: 10 * SECOND,
+        write_slack: 0,
         write_timeout: 10 * SECOND,
         stall_timeout: 5 * SECOND,
     }
