@@ -71,7 +71,7 @@ pub use network::MAX_MESSAGE;
 pub use proposals::Pipeline;
 pub use recovery::take_over;
 pub use rows::Rows;
-pub use state_store::RowReader;
+pub use state_store::{RowReader, remove_abandoned_snapshots};
 pub use types::{
     ChangeError, ChannelError, Channels, Fatal, GroupStatus, InitializeError, Leadership, Member, ProposeError,
     Purpose, ReadError, Response, StartError, StateMachine, StoreError, Tuning,

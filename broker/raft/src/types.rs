@@ -126,6 +126,9 @@ pub enum StoreError {
     /// A snapshot has a frame with a wrong checksum, or lacks one.
     #[error("the snapshot is damaged or incomplete")]
     Snapshot,
+    /// The volume lacks the room for the rest of a snapshot.
+    #[error("the volume has no room for the snapshot; enlarge it")]
+    NoRoom,
     /// Stored bytes could not be decoded.
     #[error("failed to decode a row or an entry: {0}")]
     Decode(Box<dyn std::error::Error + Send + Sync>),

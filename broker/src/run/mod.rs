@@ -278,6 +278,8 @@ fn open_log(
     metrics: &Arc<Metrics>,
 ) -> Result<(Arc<Identity>, Log), Error> {
     let dir = &config.paths.data;
+    // An error is reported when the groups start.
+    covey_raft::remove_abandoned_snapshots(dir).unwrap_or_default();
     match spare::release_if_needed(dir) {
         Ok(true) => warn!("the volume is full: its spare file is deleted, so that what is queued can be delivered"),
         Ok(false) => {}

@@ -350,6 +350,9 @@ impl Left {
     /// Returns [`Error::Io`] if a file cannot be deleted.
     pub fn empty(self) -> Result<Fresh, Error> {
         let Self { dir, marker, lock } = self;
+        let sync = || crate::fs::sync_dir(&dir);
+        // A process that was killed may have left the marker visible, but not durable.
+        sync().map_err(io_error("sync", &dir))?;
         for entry in fs::read_dir(&dir).map_err(io_error("read", &dir))? {
             let entry = entry.map_err(io_error("read", &dir))?;
             if [MARKER, LOCK, LOST_AND_FOUND].iter().any(|kept| entry.file_name() == *kept) {
@@ -359,7 +362,6 @@ impl Left {
             let deleted = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             deleted.map_err(io_error("delete", &path))?;
         }
-        let sync = || crate::fs::sync_dir(&dir);
         sync().map_err(io_error("sync", &dir))?;
         let path = dir.join(MARKER);
         fs::remove_file(&path).and_then(|()| sync()).map_err(io_error("delete", &path))?;

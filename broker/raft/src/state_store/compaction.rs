@@ -19,7 +19,7 @@ const SMALL_BYTES: u64 = 2 << 20;
 const DELETION_INDEX_BYTES: u64 = 32 << 20;
 /// Most bytes that a leveled step writes.
 const STEP_BYTES: u64 = 512 << 20;
-/// Bytes that a compaction leaves free for the log and for checkpoints.
+/// Bytes that a compaction or a received snapshot leaves free for the log and for checkpoints.
 const MARGIN_BYTES: u64 = 16 << 20;
 /// Most leveled steps of a group before the next group has its turn.
 const STEPS_PER_TURN: usize = 16;
@@ -62,6 +62,6 @@ impl Compaction {
 }
 
 /// Returns whether the volume has room for this many bytes. Returns `true` if its free space cannot be read.
-fn has_room(tables: &Tables, bytes: u64) -> bool {
+pub(crate) fn has_room(tables: &Tables, bytes: u64) -> bool {
     Space::read(tables.dir()).ok().is_none_or(|space| space.free >= bytes + MARGIN_BYTES)
 }

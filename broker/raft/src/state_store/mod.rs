@@ -38,8 +38,11 @@ use super::rows::{Changes, Rows};
 use super::types::StoreError;
 use compaction::Compaction;
 
+pub(super) use compaction::has_room;
 pub(super) use tables::{Row, Tables, View};
 
+/// Name of the store in the data directory.
+const DIR: &str = "rows";
 /// Bytes of blocks that the store caches, for all groups.
 const CACHE_BYTES: u64 = 32 << 20;
 /// Bytes of collected rows from which a checkpoint is due.
@@ -72,28 +75,23 @@ impl StateStore {
         checkpoint_bytes: u64,
         alive: tokio::sync::mpsc::Sender<()>,
     ) -> Result<Self, StoreError> {
-        let dir = data.join("rows");
+        remove_abandoned_snapshots(data)?;
+        let dir = data.join(DIR);
         fs::create_dir_all(&dir).and_then(|()| sync_dir(data)).map_err(StoreError::file("create", &dir))?;
         Ok(Self { dir, cache: Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)), checkpoint_bytes, _alive: alive })
     }
 
-    /// Opens the state of a group, and removes the generations that an interrupted installation has left.
+    /// Opens the state of a group.
     pub(super) fn group(&self, group: GroupId) -> Result<GroupStore, StoreError> {
-        let generation = self.generation(group)?;
-        let (current, prefix) = (self.tables_dir(group, generation), format!("g{}-", group.get()));
+        let generation = read_generation(&self.generation_file(group))?;
+        let current = self.tables_dir(group, generation);
         // A process that was killed before the last fsync of a checkpoint has left it visible, but not durable. The tree is about
         // to delete the former one, and the log will be purged.
         if current.exists() {
             sync_dir(&current).map_err(StoreError::file("fsync", &current))?;
         }
-        let tables = Arc::new(Tables::open(self, current.clone(), generation, true)?);
+        let tables = Arc::new(Tables::open(self, current, generation, true)?);
         sync_dir(&self.dir).map_err(StoreError::file("fsync", &self.dir))?;
-        for entry in fs::read_dir(&self.dir).map_err(StoreError::file("read", &self.dir))? {
-            let entry = entry.map_err(StoreError::file("read", &self.dir))?;
-            if entry.file_name().to_string_lossy().starts_with(&prefix) && entry.path() != current {
-                fs::remove_dir_all(entry.path()).map_err(StoreError::file("remove", &entry.path()))?;
-            }
-        }
         Ok(GroupStore {
             store: self.clone(),
             group,
@@ -105,15 +103,6 @@ impl StateStore {
         })
     }
 
-    fn generation(&self, group: GroupId) -> Result<u64, StoreError> {
-        let path = self.generation_file(group);
-        match fs::read_to_string(&path) {
-            Ok(text) => text.parse().map_err(|_| StoreError::Lost(format!("{} has no number", path.display()))),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
-            Err(error) => Err(StoreError::file("read", &path)(error)),
-        }
-    }
-
     fn generation_file(&self, group: GroupId) -> PathBuf {
         self.dir.join(format!("g{}", group.get()))
     }
@@ -121,6 +110,37 @@ impl StateStore {
     fn tables_dir(&self, group: GroupId, generation: u64) -> PathBuf {
         self.dir.join(format!("g{}-{generation}", group.get()))
     }
+}
+
+fn read_generation(path: &Path) -> Result<u64, StoreError> {
+    match fs::read_to_string(path) {
+        Ok(text) => text.parse().map_err(|_| StoreError::Lost(format!("{} has no number", path.display()))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(StoreError::file("read", path)(error)),
+    }
+}
+
+/// Removes what an interrupted transfer or installation of a snapshot has left in a data directory whose groups do not run. That may
+/// have filled the volume, so a broker calls it before it writes anything. Blocks.
+///
+/// # Errors
+/// If a file operation fails, or the number of a group's current generation is damaged.
+pub fn remove_abandoned_snapshots(data: &Path) -> Result<(), StoreError> {
+    let dir = data.join(DIR);
+    if !dir.exists() {
+        return Ok(());
+    }
+    // The switch to a new generation may be visible, but not durable.
+    sync_dir(&dir).map_err(StoreError::file("fsync", &dir))?;
+    for entry in fs::read_dir(&dir).map_err(StoreError::file("read", &dir))? {
+        let entry = entry.map_err(StoreError::file("read", &dir))?;
+        if let Some((group, generation)) = entry.file_name().to_string_lossy().split_once('-')
+            && generation != read_generation(&dir.join(group))?.to_string()
+        {
+            fs::remove_dir_all(entry.path()).map_err(StoreError::file("remove", &entry.path()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Result of applying some entries.

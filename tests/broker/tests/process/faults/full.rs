@@ -202,6 +202,13 @@ async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
         backlog.resume().await?;
     }
     fill_all(cluster, 0).await?;
+    // Two brokers have no spare file, and the remains of a snapshot instead.
+    for broker in [1, 2] {
+        let volume = cluster.volume(broker)?;
+        let abandoned = volume.join("rows/g3-99");
+        std::fs::create_dir(&abandoned)?;
+        std::fs::rename(volume.join("spare"), abandoned.join("table"))?;
+    }
     backlog.publish().await;
     // Each CONNECT is an entry of the log, which no reserve refuses.
     let have_ended = async || {
@@ -210,8 +217,8 @@ async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
     };
     until("each broker says that its volume is full", LIMIT, have_ended).await?;
     backlog.drain().await.context("on full volumes")?;
+    cluster.says(0, "its spare file is deleted").await?;
     for broker in BROKERS {
-        cluster.says(broker, "its spare file is deleted").await?;
         cluster.make_room(broker)?;
     }
     backlog.resume().await?;
