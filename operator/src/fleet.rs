@@ -6,10 +6,15 @@
 //! every cluster counts as one that replaces pods until a pass has looked at it.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::context::Key;
+
+/// Time in which a pod that an earlier operator has evicted stops and starts again.
+const REPLACEMENT: Duration = Duration::from_mins(5);
 
 /// The clusters that replace pods now.
 #[derive(Debug)]
@@ -17,6 +22,8 @@ pub struct Fleet {
     /// Number of clusters that may replace pods at the same time.
     most: usize,
     turns: Mutex<Turns>,
+    /// When this operator began to work.
+    started: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -39,7 +46,12 @@ impl Turns {
 impl Fleet {
     /// Creates a fleet in which `most` clusters may replace pods at the same time.
     pub fn new(most: usize) -> Self {
-        Self { most, turns: Mutex::default() }
+        Self { most, turns: Mutex::default(), started: Instant::now() }
+    }
+
+    /// Returns whether a pod that is missing may have been evicted by an earlier operator.
+    pub(crate) fn is_new(&self) -> bool {
+        self.started.elapsed() < REPLACEMENT
     }
 
     /// Notes the clusters that exist when the operator starts.

@@ -21,6 +21,7 @@ pub mod inspect;
 pub mod lease;
 pub mod liveness;
 pub mod metrics;
+mod nesting;
 pub mod options;
 pub mod peer_ca;
 pub mod review;

@@ -67,34 +67,35 @@ impl Certificates {
     /// # Errors
     /// If a key or certificate cannot be created.
     pub fn advance(&mut self, cluster_uid: &str, in_use: bool, asked: bool, now: Timestamp) -> Result<(), Error> {
-        if let Some(next) = self.next.take_if(|next| in_use && trusts(&self.trusted, next)) {
+        if let Some(next) = self.next.take_if(|next| in_use && has(&self.trusted, next)) {
             self.authority = next;
         }
         let uri = names::broker_uri(cluster_uid);
-        let is_trusted = in_use && trusts(&self.trusted, &self.authority);
+        let is_trusted = in_use && has(&self.trusted, &self.authority);
         let is_current = self.authority.vouches_for(&self.brokers.certificate, &uri, now);
         let own = self.authority.certificate();
-        let mut former: Vec<String> = certificates(&self.trusted).filter(|one| one.trim() != own.trim()).collect();
+        let is_former =
+            |one: &String| !has(one, &self.authority) && !self.next.as_ref().is_some_and(|next| has(one, next));
+        let mut former: Vec<String> = certificates(&self.trusted).filter(is_former).collect();
         let is_due = asked || seconds_left(own, now) < REPLACE_BEFORE_DAYS * 86_400;
         if is_due && is_current && former.is_empty() && self.next.is_none() {
             self.next = Some(Authority::generate(cluster_uid, now)?);
         }
-        if let Some(next) = &self.next {
-            former = vec![next.certificate().to_owned()];
-        } else if is_current && in_use {
-            former.clear();
-        }
-        if !is_current && (is_trusted || !is_usable(&self.brokers.certificate, &uri, now)) {
+        // The issuer of the brokers' certificate stays, however often Secrets are deleted or restored.
+        former.sort_by_key(|one| !has_issued(one, &self.brokers.certificate));
+        former.truncate(if is_current && in_use { 0 } else { FORMER });
+        let signing = [&self.authority].into_iter().chain(&self.next).map(|one| one.certificate().to_owned());
+        self.trusted = signing.chain(former).collect();
+        // A certificate of a former authority serves until every node trusts the present one.
+        let is_accepted = |leaf: &Leaf, uri: &str| {
+            is_usable(&leaf.certificate, uri, now)
+                && certificates(&self.trusted).any(|one| has_issued(&one, &leaf.certificate))
+                && (!is_trusted || has_issued(own, &leaf.certificate))
+        };
+        if !is_current && (is_trusted || !is_accepted(&self.brokers, &uri)) {
             self.brokers = self.authority.issue_broker(cluster_uid, now)?;
         }
-        self.trusted =
-            std::iter::once(self.authority.certificate().to_owned()).chain(former.into_iter().take(FORMER)).collect();
-        let uri = names::operator_uri(cluster_uid);
-        let is_accepted = |leaf: &Leaf| {
-            is_usable(&leaf.certificate, &uri, now)
-                && (!is_trusted || has_issued(self.authority.certificate(), &leaf.certificate))
-        };
-        if !self.operator.as_ref().is_some_and(is_accepted) {
+        if !self.operator.as_ref().is_some_and(|leaf| is_accepted(leaf, &names::operator_uri(cluster_uid))) {
             self.operator = Some(self.authority.issue_operator(cluster_uid, now)?);
         }
         Ok(())
@@ -112,7 +113,7 @@ impl Certificates {
     }
 }
 
-fn trusts(bundle: &str, authority: &Authority) -> bool {
+fn has(bundle: &str, authority: &Authority) -> bool {
     bundle.contains(authority.certificate().trim())
 }
 
@@ -134,6 +135,10 @@ mod tests {
         certificates: Certificates,
         nodes: Vec<Files>,
         now: Timestamp,
+    }
+
+    fn accepts(trusted: &str, leaf: &str) -> bool {
+        certificates(trusted).any(|one| has_issued(&one, leaf))
     }
 
     impl Cluster {
@@ -158,13 +163,15 @@ mod tests {
 
         fn pass(&mut self, asked: bool) {
             let files = self.files();
-            let in_use = !self.nodes.is_empty() && self.nodes.iter().all(|node| *node == files);
+            // A node that refuses the operator, or that the operator refuses, reports nothing.
+            let operator = self.certificates.operator.as_ref().map(|leaf| leaf.certificate.as_str());
+            let is_reached = accepts(&files.1, &files.0) && operator.is_some_and(|leaf| accepts(&files.1, leaf));
+            let in_use = is_reached && !self.nodes.is_empty() && self.nodes.iter().all(|node| *node == files);
             self.certificates.advance(UID, in_use, asked, self.now).unwrap();
         }
 
         /// Every node must accept the certificate of every other one and of the operator.
         fn assert_all_accept(&self, when: &str) {
-            let accepts = |trusted: &str, leaf: &str| certificates(trusted).any(|one| has_issued(&one, leaf));
             let operator = &self.certificates.operator.as_ref().unwrap().certificate;
             for (number, (certificate, trusted)) in self.nodes.iter().enumerate() {
                 assert!(accepts(trusted, operator), "{when}: node {number} refuses the operator");
@@ -215,6 +222,29 @@ mod tests {
             cluster.pass(false);
             assert_eq!(cluster.certificates.phase(), Some(Phase::TrustNew));
             rotate(&mut cluster, seed, false);
+        }
+    }
+
+    #[test]
+    fn the_operator_reaches_the_nodes_again_after_both_secrets_were_lost() {
+        let mut cluster = Cluster::new();
+        cluster.certificates = Certificates { operator: cluster.certificates.operator, ..Cluster::new().certificates };
+        cluster.pass(false);
+        cluster.nodes = vec![cluster.files(); 3];
+        rotate(&mut cluster, 0, false);
+    }
+
+    #[test]
+    fn the_issuer_of_the_certificate_in_use_stays_trusted_however_the_authority_is_lost_or_restored() {
+        for is_restored_during_rotation in [false, true] {
+            let mut cluster = Cluster::new();
+            let generate = || Authority::generate(UID, now()).unwrap();
+            for _ in 0..=FORMER {
+                cluster.certificates.authority = generate();
+                cluster.certificates.next = is_restored_during_rotation.then(generate);
+                cluster.pass(false);
+            }
+            rotate(&mut cluster, 0, false);
         }
     }
 

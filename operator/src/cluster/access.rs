@@ -211,7 +211,7 @@ pub(crate) async fn project_users(
     let recorded = &memory.recorded.record;
     let known = memory.document.as_ref().map(|(document, _)| document);
     // Uses the document in memory if the record cannot be read, for example after a manual edit.
-    let previous = recorded.document.as_ref().or(known).cloned();
+    let previous = memory.recorded.newest().or(known).cloned();
     let without = create_secrets(client, inputs, previous.as_ref(), &mut memory.next_secret_to_create).await;
     let remembered = known.map_or(0, |document| document.revision);
     let seen = nodes::seen_revision(nodes, memory.document.as_ref()).max(recorded.revision).max(remembered);

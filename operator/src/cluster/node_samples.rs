@@ -52,6 +52,9 @@ pub(super) fn growing(members: u32, first: &str) -> Vec<Node> {
         let (report, pod) = (node.report.as_mut().unwrap(), node.pod.as_mut().unwrap());
         report.members.retain(|member| member.ordinal < members);
         report.ready = node.ordinal < members;
+        if members < 3 {
+            report.meta_leader = "n0".into();
+        }
         pod.ready = report.ready;
     }
     nodes

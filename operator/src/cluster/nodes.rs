@@ -25,6 +25,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 const UNREADY_LIMIT: SignedDuration = SignedDuration::from_secs(60);
 /// From this number of members on, a cluster can do without one.
 const REDUNDANT: usize = 3;
+/// Most nodes of a cluster, as `spec.replicas` permits.
+pub(super) const MAX_NODES: u32 = 99;
 
 /// One node.
 #[derive(Debug, Clone)]
@@ -127,6 +129,12 @@ pub fn from_pods(cluster_name: &str, replicas: u32, pods: &[Pod]) -> Vec<Node> {
         Node { ordinal, name, pod: pod.map(facts), report: None, problem: pod.and_then(problem::of_pod) }
     };
     (0..replicas).map(node).collect()
+}
+
+/// Returns the ordinal of a pod; `None` if its name is not that of a node of the cluster, whatever its labels say.
+pub(super) fn ordinal(cluster_name: &str, pod: &Pod) -> Option<u32> {
+    let digits = pod.metadata.name.as_deref()?.strip_prefix(cluster_name)?.strip_prefix('-')?;
+    digits.parse().ok().filter(|ordinal| *ordinal < MAX_NODES)
 }
 
 /// Returns whether Services send clients to the pod.
@@ -276,11 +284,11 @@ pub fn awaited(nodes: &[Node], now: Timestamp) -> Option<&Node> {
     nodes.iter().filter(|_| (1..REDUNDANT).contains(&joined.len())).find(joins)
 }
 
-/// Returns whether `node` is the only voter of the meta group in a cluster that is to grow. The group has an odd number of
-/// voters, so of two members only the first votes.
+/// Returns whether `node` is the only voter of the meta group in a cluster that is to grow. Of two members only one votes,
+/// which is then the leader.
 pub(super) fn is_only_voter(nodes: &[Node], node: &Node) -> bool {
-    let joined = member_ordinals(nodes);
-    joined.len() < REDUNDANT.min(nodes.len()) && joined.first() == Some(&node.ordinal)
+    let leads = node.report.as_ref().is_some_and(|report| report.meta_leader == report.node_id);
+    (1..REDUNDANT.min(nodes.len())).contains(&member_ordinals(nodes).len()) && leads
 }
 
 /// Returns whether every node answers, knows the leader of every group of which it is a replica, and has all voters in
@@ -308,6 +316,13 @@ pub fn can_spare(members: &[&Node], one: &Node) -> bool {
     others().count() * 2 > members.len()
         && others().all(Node::is_ready)
         && reports().all(|report| report.groups.iter().all(|group| group.has_leader) && only_one_is_behind(report))
+}
+
+/// Returns whether these nodes lead all `groups` of the cluster, each with a majority behind it. Their reports alone do not show a
+/// group that only other nodes hold.
+pub(super) fn lead_all<'a>(nodes: impl IntoIterator<Item = &'a Node>, groups: u32) -> bool {
+    let reports = nodes.into_iter().filter_map(|node| node.report.as_ref());
+    reports.map(|report| u64::from(report.groups_led)).sum::<u64>() == u64::from(groups)
 }
 
 /// Returns the number of groups whose leader no node knows. A node that is cut off from its peers knows no leader, so a
@@ -352,11 +367,23 @@ mod tests {
     }
 
     #[test]
+    fn only_a_pod_with_the_name_of_a_node_has_an_ordinal() {
+        let pod = |name: &str| serde_json::from_value(json!({"metadata": {"name": name}})).unwrap();
+        let names = ["prod-7", "debug-7", "prod-debug-7", "prod-4000000000"];
+        assert_eq!(names.map(|name| ordinal("prod", &pod(name))), [Some(7), None, None, None]);
+    }
+
+    #[test]
     fn the_first_member_is_the_only_voter_until_there_are_three() {
         for (members, expected) in [(1, [true, false, false]), (2, [true, false, false]), (3, [false; 3])] {
             let nodes = growing(members, "old");
             assert_eq!([0, 1, 2].map(|ordinal| is_only_voter(&nodes, &nodes[ordinal])), expected, "{members}");
         }
+        let mut recovered = growing(2, "old");
+        for node in &mut recovered {
+            node.report.as_mut().unwrap().meta_leader = "n1".into();
+        }
+        assert!(is_only_voter(&recovered, &recovered[1]) && !is_only_voter(&recovered, &recovered[0]));
         let alone = nodes(["old"]);
         assert!(!is_only_voter(&alone, &alone[0]), "it does not grow");
     }

@@ -27,6 +27,15 @@ pub(crate) struct Recorded {
     pub(crate) record: Record,
     /// Numbers of the parts whose names objects of others have.
     foreign: BTreeSet<usize>,
+    /// The document that was recorded before an older copy of the Secrets was restored. Absent once the record is written again.
+    overwritten: Option<Document>,
+}
+
+impl Recorded {
+    /// Returns the newest document that is known to have been recorded. An older one may have users and passwords that were revoked.
+    pub(crate) fn newest(&self) -> Option<&Document> {
+        self.overwritten.as_ref().or(self.record.document.as_ref())
+    }
 }
 
 /// Reads the record unless it is the one that is known. Secrets of other owners are not read.
@@ -50,7 +59,10 @@ pub(crate) async fn read_record(
     let first = inputs.access_secret.iter().filter(|secret| versions.contains_key(&secret.name_any()));
     let all = first.chain(parts.iter().flatten()).filter_map(|secret| secret.data.as_ref()).flatten();
     let data: Data = all.map(|(key, bytes)| (key.clone(), bytes.0.clone())).collect();
-    (known.versions, known.record) = (versions, Record::read(&data));
+    let record = Record::read(&data);
+    let is_newer = |newest: &&Document| record.document.as_ref().is_some_and(|read| newest.revision > read.revision);
+    known.overwritten = known.newest().filter(is_newer).cloned();
+    (known.versions, known.record) = (versions, record);
     Ok(())
 }
 
@@ -99,7 +111,7 @@ pub(crate) async fn write_record(
     }
     let used = plan.record.used().into_iter().map(|number| build::access_part_name(cluster, number));
     delete_unused(&context.client, cluster, inputs, &used.collect::<Vec<_>>()).await;
-    (known.versions, known.record) = (versions(cluster, inputs), plan.record);
+    (known.versions, known.record, known.overwritten) = (versions(cluster, inputs), plan.record, None);
     Ok(())
 }
 

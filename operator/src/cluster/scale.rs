@@ -16,7 +16,7 @@
 
 use std::collections::BTreeSet;
 
-use super::nodes::{Node, is_settled, members};
+use super::nodes::{Node, is_settled, lead_all, members};
 
 /// Reason to wait while groups change their voters.
 const MOVING: &str = "sessions and votes move away from the nodes that are to leave";
@@ -56,19 +56,21 @@ impl Step {
     }
 }
 
-/// Numbers of nodes and pods that [`next`] compares.
+/// Numbers of nodes, pods and groups that [`next`] compares.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
     /// Nodes that the spec asks for.
     pub wanted: u32,
     /// Replicas of the StatefulSet, or `wanted` if that is more.
     pub applied: u32,
+    /// Raft groups of the cluster.
+    pub groups: u32,
 }
 
 /// Decides the next step of a formed cluster. `nodes` are those of all ordinals below `sizes.applied`, `stopping` the
 /// name of an existing pod with a higher ordinal.
 pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) -> Step {
-    let Sizes { wanted, applied } = sizes;
+    let Sizes { wanted, applied, groups } = sizes;
     // A node that has not joined holds no data. It may never become ready: meta admits no ordinal beyond the size.
     let mut members = members(nodes);
     // The same holds for a retiring member that has lost its disk. Its former node id leaves once no group needs it.
@@ -78,7 +80,9 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
     if let Some(pod) = stopping {
         return Step::Stopping { pod: pod.to_owned() };
     }
-    let shrinks = applied > wanted;
+    let gone = reports().flat_map(|report| &report.members).find(|member| member.ordinal >= applied);
+    // The StatefulSet may have been made smaller by hand.
+    let shrinks = applied > wanted || gone.is_some();
     // Before the first resize every report has 0, and any node may join.
     let was_told_another = reports().any(|report| ![0, wanted].contains(&report.cluster_size));
     let knows_another = reports().any(|report| report.cluster_size != wanted);
@@ -87,11 +91,10 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
         let raises = was_told_another && reports().all(|report| report.cluster_size <= wanted);
         return if shrinks && !raises { may_resize(nodes, wanted) } else { Step::Resize { nodes: wanted } };
     }
-    let gone = reports().flat_map(|report| &report.members).find(|member| member.ordinal >= applied);
     if let Some(member) = gone {
         let pod = format!("{name}-{}", member.ordinal);
         // Its pod may have been removed by hand, while it still voted. A node that has left empties its disk.
-        return match moved(nodes) {
+        return match moved(nodes, groups) {
             Ok(()) => Step::Leave { node_id: member.node_id.clone(), pod },
             Err(reason) => wait(format!("{reason}; if that lasts, raise replicas until {pod} runs again")),
         };
@@ -99,7 +102,7 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
     if !shrinks {
         return Step::Done;
     }
-    match retired(nodes) {
+    match retired(nodes, groups) {
         Ok(()) => Step::RemovePod { replicas: applied - 1, pod: format!("{name}-{}", applied - 1) },
         Err(reason) => Step::Wait { reason },
     }
@@ -134,24 +137,20 @@ fn may_resize(nodes: &[&Node], wanted: u32) -> Step {
 }
 
 /// Returns why the node with the highest ordinal must not stop yet.
-fn retired(nodes: &[&Node]) -> Result<(), String> {
+fn retired(nodes: &[&Node], groups: u32) -> Result<(), String> {
     if let Some(node) = nodes.iter().find(|node| !node.is_ready()) {
         return Err(format!("{} is not ready, and no node leaves meanwhile", node.name));
     }
-    moved(nodes)?;
+    moved(nodes, groups)?;
     if is_settled(nodes.iter().copied()) { Ok(()) } else { Err(MOVING.to_owned()) }
 }
 
 /// Returns an error unless every group has a leader and the voters that it is to have.
-fn moved(nodes: &[&Node]) -> Result<(), String> {
-    let reports = || nodes.iter().filter_map(|node| node.report.as_ref());
-    let groups: BTreeSet<u32> = reports().flat_map(|report| &report.groups).map(|group| group.group).collect();
-    let led: u32 = reports().map(|report| report.groups_led).sum();
-    let changing: u32 = reports().map(|report| report.groups_changing).sum();
+fn moved(nodes: &[&Node], groups: u32) -> Result<(), String> {
+    let changing: u32 = nodes.iter().filter_map(|node| node.report.as_ref()).map(|report| report.groups_changing).sum();
     // What a group still has to change is reported by its leader alone.
-    if usize::try_from(led) != Ok(groups.len()) || changing > 0 {
-        let left =
-            if changing > 0 { format!("; {changing} of {} groups are left", groups.len()) } else { String::new() };
+    if !lead_all(nodes.iter().copied(), groups) || changing > 0 {
+        let left = if changing > 0 { format!("; {changing} of {groups} groups are left") } else { String::new() };
         return Err(format!("{MOVING}{left}"));
     }
     Ok(())
@@ -180,7 +179,7 @@ mod tests {
 
     fn decide(nodes: &[Node], wanted: u32) -> Step {
         let applied = u32::try_from(nodes.len()).unwrap();
-        next(nodes, None, Sizes { wanted, applied: applied.max(wanted) }, "mosaic")
+        next(nodes, None, Sizes { wanted, applied: applied.max(wanted), groups: 1 }, "mosaic")
     }
 
     fn waits(step: &Step) -> bool {
@@ -201,7 +200,7 @@ mod tests {
         assert_eq!(decide(&five(3), 3), Step::RemovePod { replicas: 4, pod: "mosaic-4".into() });
         let mut nodes = five(3);
         nodes.pop();
-        let sizes = Sizes { wanted: 3, applied: 4 };
+        let sizes = Sizes { wanted: 3, applied: 4, groups: 1 };
         assert_eq!(next(&nodes, Some("mosaic-4"), sizes, "mosaic"), Step::Stopping { pod: "mosaic-4".into() });
         assert_eq!(decide(&nodes, 3), Step::Leave { node_id: "n4".into(), pod: "mosaic-4".into() });
         for node in &mut nodes {
@@ -282,6 +281,18 @@ mod tests {
             (report.groups_led, report.groups_changing) = (led, changing);
             assert!(waits(&decide(&nodes, 3)), "{led} led, {changing} changing");
         }
+    }
+
+    #[test]
+    fn a_member_without_a_pod_stays_while_no_other_node_holds_one_of_the_groups() {
+        let sizes = Sizes { wanted: 3, applied: 3, groups: 2 };
+        assert!(waits(&next(&five(3)[..3], None, sizes, "mosaic")));
+    }
+
+    /// Meta lets only a retiring member leave.
+    #[test]
+    fn the_brokers_learn_a_size_to_which_the_stateful_set_was_cut_by_hand() {
+        assert_eq!(decide(&five(0)[..4], 4), Step::Resize { nodes: 4 });
     }
 
     #[test]

@@ -7,7 +7,10 @@ use covey_contract::proto::{GroupReplica, Member, StatusReply};
 
 use super::interruptions::Lifetime;
 
-/// The nodes of a cluster, which are replicas of one group.
+/// Groups of a cluster with the default number of shards.
+const GROUPS: u32 = 10;
+
+/// The nodes of a cluster. All groups have the same replicas and the same leader.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     nodes: BTreeMap<u32, Peer>,
@@ -18,6 +21,8 @@ pub(crate) struct Peers {
     pub(crate) cut_at_transfer: bool,
     /// Whether nodes that join do not get the data of the others, so that they cannot vote.
     pub(crate) holds_up_newcomers: bool,
+    /// Groups whose only replica is on a node that does not run.
+    pub(crate) unseen_groups: u32,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -117,8 +122,10 @@ impl Peers {
 
     /// Returns what a member reports about itself and the others.
     pub(crate) fn report(&self, ordinal: u32) -> StatusReply {
+        let seen = GROUPS - self.unseen_groups;
         if self.nodes.is_empty() {
-            return StatusReply { ready: true, meta_leader: disk(0), ..StatusReply::default() };
+            let groups_led = if ordinal == 0 { seen } else { 0 };
+            return StatusReply { ready: true, groups_led, meta_leader: disk(0), ..StatusReply::default() };
         }
         let leader = self.leader.filter(|leader| self.serves(*leader) && self.nodes[&ordinal].serves());
         let leads = leader == Some(ordinal);
@@ -130,7 +137,7 @@ impl Peers {
             meta_leader: leader.map(disk).unwrap_or_default(),
             members: members.into_iter().map(|ordinal| Member { ordinal, node_id: disk(ordinal) }).collect(),
             groups: vec![GroupReplica { group: 0, has_leader: leader.is_some() }],
-            groups_led: u32::from(leads),
+            groups_led: u32::from(leads) * seen,
             groups_out_of_sync: u32::from(!behind.is_empty()),
             groups_changing: u32::from(is_changing),
             voters_behind: behind.into_iter().map(disk).collect(),

@@ -134,6 +134,23 @@ async fn no_broker_gets_the_port_of_haproxy_before_a_network_policy_guards_it() 
 
 #[tokio::test]
 #[ignore = "needs KUBERNETES_BIN"]
+async fn haproxy_does_not_start_without_its_network_policy() {
+    let server = started().await;
+    let client = &server.client;
+    let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), "default");
+    let theirs = json!({"metadata": {"name": NAME}, "spec": {"podSelector": {}}});
+    policies.create(&PostParams::default(), &serde_json::from_value(theirs).unwrap()).await.unwrap();
+    create_cluster(client, json!({"replicas": 1, "proxy": {}})).await;
+    let context = context(client);
+    Box::pin(reconcile(&context, "default", "prod")).await.unwrap_err();
+    assert!(!children(client).await.contains(&"Deployment"));
+    policies.delete(NAME, &DeleteParams::default()).await.unwrap();
+    pass(&context).await;
+    assert!(children(client).await.contains(&"Deployment"));
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
 async fn a_daemon_set_and_a_deployment_of_haproxy_replace_each_other() {
     let server = started().await;
     let client = &server.client;

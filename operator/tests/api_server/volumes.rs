@@ -191,7 +191,7 @@ async fn a_volume_that_is_lost_with_its_machine_is_replaced_only_while_the_other
     for _ in 0..3 {
         pass(&context).await;
     }
-    let [_first, lost, _third] = nodes;
+    let [first, lost, _third] = nodes;
     drop(lost);
     create_local_volume(client).await;
     bound_claim(client, 1, "disk-1").await;
@@ -215,6 +215,12 @@ async fn a_volume_that_is_lost_with_its_machine_is_replaced_only_while_the_other
     assert_eq!(claim.metadata.deletion_timestamp, None, "the other nodes are not ready");
 
     set_ready(client, "prod-2", "True").await;
+    first.state.lock().peers.lock().unseen_groups = 1;
+    pass(&context).await;
+    let claim = claims(client).get_opt("data-prod-1").await.unwrap();
+    assert!(claim.is_some_and(|claim| claim.metadata.deletion_timestamp.is_none()), "it has the only copy of a shard");
+
+    first.state.lock().peers.lock().unseen_groups = 0;
     pass(&context).await;
     let claim = claims(client).get_opt("data-prod-1").await.unwrap();
     assert!(claim.is_none_or(|claim| claim.metadata.deletion_timestamp.is_some()), "the claim is kept");

@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use covey_contract::access::{SCRAM_ITERATIONS, SCRAM_SALT_BYTES, ServiceAccount, User, Verifier};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use super::Error;
 
@@ -144,7 +145,7 @@ fn make(credential: &Credential, current: Option<&Verifier>) -> Result<Verifier,
     Ok(match (&credential.origin, current) {
         (Origin::Generated, _) => hmac_verifier(password, &random),
         (Origin::Brought, _) => {
-            Verifier::Argon2id(Argon2::default().hash_password(password).map_err(Error::Hash)?.to_string())
+            Verifier::Argon2id(alone(|argon2| argon2.hash_password(password)).map_err(Error::Hash)?.to_string())
         }
         // The salt stays: a broker names it before it knows which of the two passwords a client has.
         (Origin::Scram { generated }, Some(Verifier::ScramSha256 { salt, .. })) => {
@@ -170,7 +171,7 @@ fn verifies(verifier: &Verifier, credential: &Credential) -> bool {
         (Origin::Brought, Verifier::Argon2id(text)) => phc::PasswordHash::new(text).is_ok_and(|hash| {
             // The recorded document can be edited, and must not choose the memory and time of the operator.
             let is_own = phc::ParamsString::try_from(Argon2::default().params()).is_ok_and(|own| own == hash.params);
-            is_own && Argon2::default().verify_password(password, &hash).is_ok()
+            is_own && alone(|argon2| argon2.verify_password(password, &hash)).is_ok()
         }),
         _ => false,
     }
@@ -194,6 +195,14 @@ fn scram_verifier(password: &[u8], salt: &[u8], generated: bool) -> Verifier {
 
 fn sign(key: &[u8], message: &[u8]) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message)
+}
+
+/// Runs one argon2id hash at a time in this process. Each takes 19 MiB, and the passes over 16 clusters would exceed the operator's
+/// default limit of 256 MiB.
+fn alone<T>(hash: impl FnOnce(&Argon2<'_>) -> T) -> T {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
+    hash(&Argon2::default())
 }
 
 #[cfg(test)]

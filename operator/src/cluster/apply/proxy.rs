@@ -4,7 +4,8 @@ use super::{Child, Error, Known};
 use crate::cluster::build::ProxyChildren;
 use crate::context::Context;
 
-/// Applies them in parallel, except that the configuration precedes the pods that read it.
+/// Applies them in parallel, except that the pods follow their configuration and their NetworkPolicy. Without that policy any pod could
+/// reach HAProxy, and name the address of a client.
 pub(super) async fn apply(
     context: &Context,
     proxy: &ProxyChildren,
@@ -15,7 +16,8 @@ pub(super) async fn apply(
     let config_map = Child::new(client, "ConfigMap", &proxy.config_map);
     let policy = Child::new(client, "NetworkPolicy", &proxy.network_policy);
     let pods = async {
-        let mut applied = config_map.reconcile(metrics, known, may_differ).await?;
+        let mut applied = policy.reconcile(metrics, known, may_differ).await?;
+        applied.extend(config_map.reconcile(metrics, known, may_differ).await?);
         if let Some(deployment) = &proxy.deployment {
             let child = Child::new(client, "Deployment", deployment);
             applied.extend(Box::pin(child.reconcile(metrics, known, may_differ)).await?);
@@ -30,6 +32,6 @@ pub(super) async fn apply(
         let Some(pdb) = &proxy.pdb else { return Ok(Known::default()) };
         Child::new(client, "PodDisruptionBudget", pdb).reconcile(metrics, known, may_differ).await
     };
-    let (pods, pdb, policy) = tokio::join!(pods, pdb, policy.reconcile(metrics, known, may_differ));
-    vec![pods, pdb, policy]
+    let (pods, pdb) = tokio::join!(pods, pdb);
+    vec![pods, pdb]
 }

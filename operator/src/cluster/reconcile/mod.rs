@@ -167,9 +167,10 @@ fn reported_size(inputs: &Inputs) -> Option<u32> {
 fn applied_size(inputs: &Inputs) -> Option<u32> {
     let spec = inputs.stateful_set.as_ref().and_then(|set| set.spec.as_ref());
     let applied = spec.and_then(|spec| spec.replicas).and_then(|replicas| u32::try_from(replicas).ok());
-    applied.or_else(|| {
-        inputs.pods.iter().filter_map(resize::ordinal).max().map(|last| last + 1).max(reported_size(inputs))
-    })
+    let ordinals = inputs.pods.iter().filter_map(|pod| nodes::ordinal(&inputs.cluster.name_any(), pod));
+    // A StatefulSet of that name may be that of another owner, with any number of replicas.
+    let applied = applied.filter(|applied| *applied <= nodes::MAX_NODES);
+    applied.or_else(|| ordinals.max().map(|last| last + 1).max(reported_size(inputs)))
 }
 
 /// Result of applying the children.
@@ -297,13 +298,18 @@ impl Pass<'_> {
         let under_way = revision.is_some_and(|revision| rollout::is_under_way(nodes, revision));
         let is_postponed = self.terms(revision).postponement.is_some();
         // An earlier operator may have evicted the pod of a member that is out since a moment, but not of one that failed
-        // long ago.
+        // long ago. A missing pod does not say since when.
         let is_unknown = fleet.is_unknown(&key);
-        let is_out = |node: &Node| if is_unknown { nodes::is_out_briefly(node, now) } else { !node.is_ready() };
+        let may_have_evicted = fleet.is_new() && form::is_formed(&self.inputs.cluster);
+        let is_out = |node: &Node| {
+            if is_unknown { may_have_evicted && nodes::is_out_briefly(node, now) } else { !node.is_ready() }
+        };
         let out = nodes::members(nodes).into_iter().any(is_out);
         let keeps = match rolled {
             Ok(Step::Replace { .. } | Step::Stopped { .. }) => true,
-            Ok(Step::Wait { .. }) => out || under_way && !is_postponed || revision.is_none(),
+            Ok(Step::Wait { .. }) => {
+                out || under_way && !is_postponed || revision.is_none() && (may_have_evicted || !is_unknown)
+            }
             // While pods have two templates, this is a cluster that may not go on.
             Ok(Step::Idle) => out && !under_way,
             // It goes on before those that have not begun.

@@ -34,7 +34,7 @@ impl Pass<'_> {
             return;
         }
         let applied = self.replicas();
-        let sizes = Sizes { wanted: self.basics.replicas, applied };
+        let sizes = Sizes { wanted: self.basics.replicas, applied, groups: self.basics.groups };
         let step = scale::next(nodes, self.stopping(applied).as_deref(), sizes, &self.basics.name);
         let told = match &step {
             Step::Resize { nodes: wanted } => self.tell_any(nodes, memory, Change::Resize(*wanted)).await,
@@ -57,7 +57,7 @@ impl Pass<'_> {
 
     /// Returns the name of a broker pod beyond the replicas of the StatefulSet: it is stopping.
     fn stopping(&self, applied: u32) -> Option<String> {
-        let beyond = |pod: &&Pod| ordinal(pod).is_some_and(|ordinal| ordinal >= applied);
+        let beyond = |pod: &&Pod| nodes::ordinal(&self.basics.name, pod).is_some_and(|ordinal| ordinal >= applied);
         self.inputs.pods.iter().find(beyond).map(ResourceExt::name_any)
     }
 
@@ -78,9 +78,4 @@ impl Pass<'_> {
 enum Change<'a> {
     Resize(u32),
     Leave(&'a str),
-}
-
-/// Returns the ordinal at the end of a pod's name.
-pub(super) fn ordinal(pod: &Pod) -> Option<u32> {
-    pod.name_any().rsplit_once('-')?.1.parse().ok()
 }

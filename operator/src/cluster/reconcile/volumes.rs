@@ -110,7 +110,10 @@ impl Pass<'_> {
                     continue;
                 }
             };
-            let can_spare = form::is_formed(&self.inputs.cluster) && nodes::can_spare(&nodes::members(nodes), node);
+            let others = nodes.iter().filter(|other| other.ordinal != node.ordinal);
+            let can_spare = form::is_formed(&self.inputs.cluster)
+                && nodes::can_spare(&nodes::members(nodes), node)
+                && nodes::lead_all(others, self.basics.groups);
             if can_spare && may_replace {
                 // One at a time: the next one waits until this node is ready and has all data.
                 may_replace = false;

@@ -79,6 +79,8 @@ pub struct Basics {
     pub uid: String,
     /// Number of nodes that the cluster is to have.
     pub replicas: u32,
+    /// Number of its Raft groups: the shards, meta and retained.
+    pub groups: u32,
     pub paused: bool,
     pub builtin_alerts: bool,
     /// Value of the annotation that asks for a new peer authority.
@@ -118,6 +120,7 @@ pub fn basics(cluster: &MqttCluster, former: u32) -> Basics {
         namespace: meta.namespace.clone().unwrap_or_else(|| "default".into()),
         uid: meta.uid.clone().unwrap_or_default(),
         replicas: size::nodes(&cluster.spec, former),
+        groups: u32::from(cluster.spec.shards) + 2,
         paused: cluster.spec.paused,
         builtin_alerts: cluster.spec.alerts.builtin,
         rotate_ca: meta.annotations.as_ref().and_then(|all| all.get(names::ANNOTATION_ROTATE_CA).cloned()),
