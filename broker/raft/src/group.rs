@@ -10,7 +10,9 @@ use covey_supervise::Supervisor;
 use covey_types::{GroupId, NodeId};
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::{ReadPolicy, SnapshotPolicy};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -50,6 +52,8 @@ pub(super) struct Group {
     /// Last term in which this node began to transfer its leadership. It accepts no commands in that term any more,
     /// even if the transfer fails.
     pub(super) resigned: watch::Sender<Option<u64>>,
+    /// When a snapshot last did not fit into the volume.
+    pub(super) lacked_room: Mutex<Option<Instant>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
     /// The longest election timeout.
@@ -90,6 +94,8 @@ pub(super) struct NodeContext {
     pub(super) stop: CancellationToken,
     /// True from the beginning of `stop`: the end of an engine is then expected.
     pub(super) stopping: AtomicBool,
+    /// Set once all groups are loaded.
+    pub(super) loaded: AtomicBool,
 }
 
 impl NodeContext {
@@ -182,6 +188,7 @@ impl Group {
             backlog,
             leadership,
             resigned,
+            lacked_room: Mutex::default(),
             heard,
             election_max,
             marks,

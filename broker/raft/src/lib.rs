@@ -147,8 +147,8 @@ impl RaftGroups {
             let Options { node, dir, log, timing, tuning, storage, channels, machines, fatal, supervisor, shutdown } =
                 options;
             let stop = shutdown.child_token();
-            let shared = NodeContext { node, channels, fatal, stop: stop.clone(), stopping: AtomicBool::new(false) };
-            let shared = Arc::new(shared);
+            let (loaded, stopping) = (AtomicBool::new(false), AtomicBool::new(false));
+            let shared = Arc::new(NodeContext { node, channels, fatal, stop: stop.clone(), loaded, stopping });
             let tracker = TaskTracker::new();
             let parts = GroupParts {
                 context: Arc::clone(&shared),
@@ -171,6 +171,7 @@ impl RaftGroups {
                 groups.insert(id, group);
             }
             upgrade::remove_leftovers(&dir).map_err(failed)?;
+            shared.loaded.store(true, Ordering::Relaxed);
             let all: Vec<Arc<Group>> = groups.values().cloned().collect();
             let heartbeats = heartbeats::run(all.clone(), timing.heartbeat, Arc::clone(&shared));
             tracker.spawn(supervisor.clone().lasting("heartbeats", stop.clone(), heartbeats));

@@ -5,6 +5,8 @@
 //!  shutdown: not ready -> clients drained -> leaderships transferred -> everything stops; the node stays a member
 //! ```
 
+mod hung_disk;
+
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -347,6 +349,7 @@ impl Broker {
         let process = &self.process;
         process.spawn("access rules", access.clone().follow(process.stop.clone()));
         process.spawn("peer certificate", tls.clone().follow(process.stop.clone()));
+        process.spawn("disk watchdog", hung_disk::watch(self.log.clone(), process.stop.clone()));
         process.spawn("event loop lag", process.metrics.clone().measure_lag(process.stop.clone()));
         let (identity, stop) = (self.identity.clone(), process.stop.clone());
         process.tasks.spawn(async move {

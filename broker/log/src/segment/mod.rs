@@ -41,6 +41,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -259,6 +260,8 @@ struct Shared {
     work: Condvar,
     /// Segments and the live entries that they hold.
     ledger: Mutex<Ledger>,
+    /// Raised when the writer begins a write or an unlink, and when it ends one.
+    steps: AtomicU64,
 }
 
 /// Stops the writer when the last handle is dropped.
@@ -319,6 +322,7 @@ impl Log {
         let shared = Arc::new(Shared {
             dir: dir.to_owned(),
             options,
+            steps: AtomicU64::new(0),
             state: Mutex::new(State {
                 groups: opened.groups,
                 queue: VecDeque::new(),
@@ -386,6 +390,11 @@ impl Log {
             (state.queue.len(), state.failed.is_some())
         };
         self.handle.shared.ledger.lock().stats(queued, failed)
+    }
+
+    /// Returns a number that identifies the file operation in progress; `None` if the writer is idle. It takes no lock.
+    pub fn operation(&self) -> Option<u64> {
+        Some(self.handle.shared.steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
     }
 
     /// Returns the end of what is durable.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 
@@ -164,11 +165,17 @@ impl Writer {
 
     /// Waits for work and does it. Returns `false` if the log is closed or has failed.
     fn work(&mut self) -> bool {
-        let (result, batch) = match self.next_work() {
+        let work = self.next_work();
+        self.shared.steps.fetch_add(1, Ordering::Relaxed);
+        let (result, batch) = match work {
             Work::Write(batch) => (self.write(&batch), batch),
             Work::Unlink(seq) => (self.unlink(seq), Vec::new()),
-            Work::Stop => return false,
+            Work::Stop => {
+                self.shared.steps.fetch_add(1, Ordering::Relaxed);
+                return false;
+            }
         };
+        self.shared.steps.fetch_add(1, Ordering::Relaxed);
         if let Err(error) = result {
             fail(&self.shared, &error, batch);
             return false;

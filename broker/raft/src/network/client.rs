@@ -131,6 +131,10 @@ pub(super) fn failed(status: &Status) -> RpcError {
 
 impl Client {
     async fn peer(&self, purpose: Purpose) -> Result<PeerClient<Channel>, RpcError> {
+        // A node that still loads other groups answers no call. If it won an election, the others could not use their leader.
+        if !self.factory.context.loaded.load(Ordering::Relaxed) {
+            return Err(unreachable(&std::io::Error::other("this node is still loading its groups")));
+        }
         let channel = self.factory.context.channels.channel(self.target, self.member.ordinal, purpose).await;
         channel.map(peer_client).map_err(|error| unreachable(&error))
     }

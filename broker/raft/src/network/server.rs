@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_contract::proto;
@@ -13,13 +14,19 @@ use openraft::raft::{
     AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
 };
 use serde::Serialize;
+use tokio::time::Instant;
 use tonic::Status;
+use tracing::warn;
 
 use super::super::driver::{Snapshot, blocking};
-use super::super::group::Group;
+use super::super::group::{Group, chain};
 use super::super::raft::{Append, DecodeError, SnapshotMeta, Types, Vote, decode, decode_append, encode};
 use super::super::snapshot::{Receiver, meta_of};
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
+use crate::types::StoreError;
+
+/// Time for which the snapshots of a group are refused after one did not fit. Each attempt fills the volume.
+const NO_ROOM_PAUSE: Duration = Duration::from_secs(30);
 
 fn malformed(error: &DecodeError) -> Status {
     Status::invalid_argument(error.to_string())
@@ -127,16 +134,33 @@ where
     S: Stream<Item = Result<proto::SnapshotChunk, Status>> + Send + Unpin + 'static,
 {
     let (vote, meta): (Vote, SnapshotMeta) = decode(&header).map_err(|error| malformed(&error))?;
-    let failed = |error: std::io::Error| Status::data_loss(error.to_string());
+    if group.lacked_room.lock().is_some_and(|since| since.elapsed() < NO_ROOM_PAUSE) {
+        return Err(Status::resource_exhausted(StoreError::NoRoom.to_string()));
+    }
     let (id, store) = (group.id, Arc::clone(&group.store));
-    let mut receiver = blocking(move || Receiver::new(id, &store)).await.map_err(failed)?;
+    let mut receiver = step(group, move || Receiver::new(id, &store)).await?;
     while let Some(chunk) = chunks.next().await {
         let frame = chunk?.data;
-        receiver = blocking(move || receiver.take(frame).map(|()| receiver)).await.map_err(failed)?;
+        receiver = step(group, move || receiver.take(frame).map(|()| receiver)).await?;
     }
-    let snapshot = blocking(move || receiver.finish()).await.map_err(failed)?;
+    let snapshot = step(group, move || receiver.finish()).await?;
     if meta_of(&snapshot) != meta {
         return Err(Status::invalid_argument("the head of the snapshot differs from the request"));
     }
     reply(&group.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(|error| stopped(&error))?)
+}
+
+/// Does a step of receiving a snapshot, on the blocking pool.
+async fn step<T: Send + 'static>(
+    group: &Group,
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, Status> {
+    let done = blocking(move || Ok(work())).await.map_err(|error| Status::internal(error.to_string()))?;
+    done.map_err(|error| {
+        if matches!(error, StoreError::NoRoom) {
+            warn!(group = %group.id, %error, pause = ?NO_ROOM_PAUSE, "this replica cannot catch up");
+            *group.lacked_room.lock() = Some(Instant::now());
+        }
+        Status::data_loss(chain(&error))
+    })
 }

@@ -50,7 +50,11 @@ pub(crate) struct ListMachine {
     seen: BTreeSet<(u32, u32)>,
     contents: Arc<Mutex<Contents>>,
     pause: Pause,
+    on_load: Option<Hook>,
 }
+
+/// Code of a test that a machine calls.
+pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
 
 /// Blocks the threads that pass it while a test holds the lock for writing.
 pub(crate) type Pause = Arc<tokio::sync::RwLock<()>>;
@@ -91,6 +95,7 @@ impl StateMachine for ListMachine {
         _applied: u64,
         rows: &mut dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>>,
     ) -> Result<(), StoreError> {
+        self.on_load.iter().for_each(|hook| hook());
         let mut contents = self.contents.lock();
         contents.entries.clear();
         contents.applies.clear();
@@ -136,6 +141,8 @@ pub(crate) struct TestCluster {
     pub(crate) timing: Timing,
     pub(crate) groups: Vec<GroupId>,
     pub(crate) fatal: Arc<Mutex<Vec<String>>>,
+    /// Called when [`OTHER`], which starts last, is loaded.
+    pub(crate) on_last_load: Option<Hook>,
     dirs: TempDir,
 }
 
@@ -170,6 +177,7 @@ impl TestCluster {
             timing: timing(),
             groups: vec![GROUP, OTHER],
             fatal,
+            on_last_load: None,
             dirs,
         }
     }
@@ -214,8 +222,8 @@ impl TestCluster {
         let contents: BTreeMap<GroupId, Arc<Mutex<Contents>>> =
             self.groups.iter().map(|group| (*group, Arc::default())).collect();
         let machines = contents.iter().map(|(group, contents)| {
-            let machine =
-                ListMachine { seen: BTreeSet::new(), contents: Arc::clone(contents), pause: Arc::clone(&applies) };
+            let (pause, on_load) = (Arc::clone(&applies), self.on_last_load.clone().filter(|_| *group == OTHER));
+            let machine = ListMachine { seen: BTreeSet::new(), contents: Arc::clone(contents), pause, on_load };
             (*group, Box::new(machine) as Box<dyn StateMachine>)
         });
         let (fatal, failed) = (Arc::clone(&self.fatal), Arc::clone(&self.fatal));

@@ -6,6 +6,8 @@ use covey_contract::proto;
 use covey_raft::{ChangeError, InitializeError, ProposeError, ReadError};
 use covey_types::{GroupId, NodeId};
 use futures::{FutureExt, StreamExt};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -190,4 +192,23 @@ async fn a_transfer_that_is_dropped_before_the_engine_is_told_leaves_the_group_a
     for sequence in 2..5 {
         cluster.write(GROUP, command(1, sequence, 10)).await;
     }
+}
+
+/// It answers no call yet, so the others could not use it as their leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_node_that_still_loads_a_group_asks_for_no_vote() {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    cluster.write(GROUP, command(1, 1, 10)).await;
+    cluster.converged(GROUP).await;
+    cluster.stop_all().await;
+    let (net, load) = (Arc::clone(&cluster.net), cluster.timing.election_max * 4);
+    cluster.on_last_load = Some(Arc::new(move || {
+        let before = net.asked.load(Ordering::Relaxed);
+        std::thread::sleep(load);
+        assert_eq!(net.asked.load(Ordering::Relaxed), before);
+    }));
+    cluster.start(1, 0).await;
+    cluster.on_last_load = None;
+    cluster.start(2, 1).await;
+    cluster.write(GROUP, command(1, 2, 10)).await;
 }

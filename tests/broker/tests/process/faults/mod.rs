@@ -5,6 +5,7 @@ mod backlog;
 mod cluster;
 mod fault;
 mod full;
+mod hung_disk;
 mod ledger;
 mod load;
 mod names;
