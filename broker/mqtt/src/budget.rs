@@ -67,11 +67,6 @@ impl Budget {
         self.0.used.load(Relaxed)
     }
 
-    /// Returns whether less than half of the limit is charged.
-    pub fn is_ample(&self) -> bool {
-        self.used() < self.0.limit / 2
-    }
-
     /// Returns whether more than the limit is charged.
     pub fn is_exceeded(&self) -> bool {
         self.used() > self.0.limit

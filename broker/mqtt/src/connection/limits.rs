@@ -54,9 +54,9 @@ pub struct Limits {
     pub response_information: Option<String>,
     /// Time from the accepted socket to the complete CONNECT, and from there to the end of an enhanced authentication.
     pub connect_timeout: Duration,
-    /// Unsent bytes that a connection holds for a client that pauses, while the node uses less than half of its budget.
-    pub write_slack: usize,
-    /// Time after which a client that reads nothing is closed, once the slack is used up.
+    /// Unsent bytes in the kernel of all clients together for which more than 64 KiB wait there.
+    pub send_buffer_bytes_max: usize,
+    /// Time after which a client that reads nothing is closed.
     pub write_timeout: Duration,
     /// Time after which an MQTT 3.1.1 client is closed that has more publishes unacknowledged than the server holds.
     pub stall_timeout: Duration,
@@ -84,7 +84,7 @@ impl Limits {
             flapping: config.mqtt.flapping,
             response_information: config.mqtt.response_information.clone(),
             connect_timeout: Duration::from_secs(10),
-            write_slack: 2 << 20,
+            send_buffer_bytes_max: usize::try_from(config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX),
             write_timeout: Duration::from_secs(10),
             stall_timeout: Duration::from_secs(5),
         }

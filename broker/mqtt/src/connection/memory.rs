@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::close::Ending;
 use super::guard::Guard;
 use super::open::Connection;
-use crate::budget::{ALLOWANCE, Backlog, Budget, Charge, Records};
+use crate::budget::{ALLOWANCE, Backlog, Charge, Records};
 use crate::session::{Close, REQUESTED_FILTER_BYTES, Sessions};
 
 /// Interval at which a connection that is paused or may be behind looks at the budget. Nothing wakes it when that changes.
@@ -47,10 +47,6 @@ impl Memory {
     pub(super) fn next_look(&self) -> Option<Instant> {
         self.next_look
     }
-
-    pub(super) fn budget(&self) -> &Budget {
-        self.backlog.node()
-    }
 }
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
@@ -73,7 +69,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(bytes)
     }
 
-    /// Charges what the connection holds after a turn, and gives a large packet its room and the output its slack.
+    /// Charges what the connection holds after a turn, and gives a large packet its room.
     ///
     /// # Errors
     /// Ends a connection that is behind while the budget is exhausted.
@@ -88,7 +84,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         self.memory
             .charge
             .set(self.input.capacity() + self.output.copied() + self.replies.bytes() + self.checks.bytes());
-        self.output.set_slack(if node.is_ample() { self.context.limits.write_slack } else { 0 });
         if !is_behind {
             self.memory.looks_behind = 0;
         } else if node.is_exhausted() {

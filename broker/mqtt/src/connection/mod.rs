@@ -72,6 +72,7 @@ use self::meter::Meters;
 use self::quota::Accounts;
 use self::refusals::RefusalLog;
 use self::slots::{Slots, permits};
+use crate::budget::Budget;
 use crate::session::Sessions;
 
 /// State shared by the connections of a listener.
@@ -88,6 +89,8 @@ pub struct Context<N, G> {
     slots: Arc<Slots>,
     /// One permit per byte that CONNECTs of clients that are not admitted may still occupy.
     connect_bytes: Arc<Semaphore>,
+    /// Unsent bytes that the kernel holds for clients that are behind.
+    send_buffers: Budget,
     /// The places of sockets whose clients are not admitted.
     places: Places,
     /// The rates of users, of addresses and of the listener.
@@ -120,6 +123,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
         Arc::new(Self {
             slots: Slots::new(limits.max_connections),
             connect_bytes: Arc::new(permits(limits.connect_bytes_max)),
+            send_buffers: Budget::new(limits.send_buffer_bytes_max),
             places: Places::new(limits.waiting_max),
             meters: Meters::new(limits.rates),
             flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
@@ -141,6 +145,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             observer: self.observer.clone(),
             slots: self.slots.of_listener(limits.max_connections),
             connect_bytes: self.connect_bytes.clone(),
+            send_buffers: self.send_buffers.clone(),
             places: self.places.clone(),
             meters: self.meters.of_listener(listener.rates, self.limits.rates),
             flapping: self.flapping.clone(),
@@ -150,6 +155,10 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             guard,
             limits,
         })
+    }
+
+    pub(crate) fn send_buffers(&self) -> &Budget {
+        &self.send_buffers
     }
 
     pub(crate) fn places(&self) -> &Places {

@@ -41,8 +41,6 @@ use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodb
 use crate::budget::Backlog;
 use crate::session::{Event, Session, Sessions};
 
-/// Most events of the session that are handled in one turn.
-const EVENTS_PER_TURN: usize = 64;
 /// Most packets that are handled in one turn. One read can bring thousands, which would delay all other tasks of the
 /// thread.
 const PACKETS_PER_TURN: usize = 64;
@@ -136,7 +134,7 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     /// Its part in the budget of the node.
     pub(super) memory: Memory,
     /// Events from the node.
-    events: mpsc::Receiver<Event>,
+    pub(super) events: mpsc::Receiver<Event>,
     /// Keep alive timer.
     keep_alive: KeepAlive,
     /// What the client may still send; `None` if its rates are not limited.
@@ -264,7 +262,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
         // Frees its seat before the client learns of the end.
         self.pace = None;
-        let Self { context, version, session, mut output, slot, memory, .. } = self;
+        let Self { context, version, session, mut output, slot, .. } = self;
         // A client that has sent DISCONNECT may wait for the close and then connect to another node, which must find its will
         // dropped ([MQTT-3.14.4-3]).
         let committed = session.end(ending.ended).filter(|_| ending.closed == Closed::Client);
@@ -280,7 +278,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 context.observer.sent(&packet);
             }
         }
-        output.charge_rest(memory.budget());
         let reads_nothing =
             matches!(ending.closed, Closed::WriteTimeout | Closed::MemoryLimit) && output.stalled().is_some();
         (slot, (!reads_nothing).then_some((output, committed)))
@@ -329,20 +326,14 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
     }
 
-    /// Handles what is ready without waiting, then writes as much as the socket accepts. Returns whether packets may be
+    /// Handles what is ready without waiting, then writes as much as the socket accepts. Returns whether work may be
     /// left that can be handled in another turn.
     async fn turn<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<bool, Ending> {
         while let Some(reply) = self.replies.next().now_or_never() {
             self.on_reply(reply)?;
         }
         let has_more = self.decode()?;
-        for _ in 0..EVENTS_PER_TURN {
-            if !self.output.has_room() {
-                break;
-            }
-            let Ok(event) = self.events.try_recv() else { break };
-            self.on_event(event)?;
-        }
+        let has_events = self.handle_events()?;
         offer(io, &mut self.output).await?;
         match self.output.take_sent() {
             0 => {}
@@ -351,7 +342,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         self.watch_held_publishes();
         self.charge_memory()?;
         // The write may have made room for packets that are buffered already: nothing else wakes the loop for them.
-        Ok(!self.checks.is_empty() || (has_more && self.is_readable()))
+        Ok(has_events || !self.checks.is_empty() || (has_more && self.is_readable()))
     }
 
     fn on_wake(&mut self, wake: Wake) -> Result<(), Ending> {

@@ -4,15 +4,34 @@ use std::time::Duration;
 
 use covey_codec::packet::{Ack, AckProperties, Publish, SubAck, UnsubAck};
 use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
+use tokio::time::Instant;
 
 use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
-use super::open::Connection;
+use super::open::{Connection, TURN};
 use super::replies::Reply;
 use super::wire::Unsent;
 use crate::session::{Delivery, Event, Session, Sessions};
 
+/// Most events of the session that are handled in one turn.
+const EVENTS_PER_TURN: usize = 64;
+
 impl<N: Sessions, G: Guard> Connection<N, G> {
+    /// Handles the events that wait, while the output has room. Returns whether the checks of deliveries have used up the turn.
+    pub(super) fn handle_events(&mut self) -> Result<bool, Ending> {
+        let began = self.checks_deliveries.then(Instant::now);
+        for _ in 0..EVENTS_PER_TURN {
+            let Some(event) = self.output.has_room().then(|| self.events.try_recv().ok()).flatten() else {
+                return Ok(false);
+            };
+            self.on_event(event)?;
+            if began.is_some_and(|began| began.elapsed() >= TURN) {
+                break;
+            }
+        }
+        Ok(began.is_some())
+    }
+
     pub(super) fn on_event(&mut self, event: Event) -> Result<(), Ending> {
         match event {
             Event::Deliver(delivery) => {

@@ -18,13 +18,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use crate::budget::{ALLOWANCE, Budget};
+use crate::budget::ALLOWANCE;
 
 /// Bytes of a read into an empty buffer. They go to the stack first, so that waiting for a read allocates nothing.
 const STACK_READ: usize = 8 * 1024;
 /// Bytes of a read after an incomplete packet.
 const HEAP_READ: usize = 16 * 1024;
-/// Unsent bytes beyond the slack above which a connection handles no more events or packets.
+/// Unsent bytes above which a connection handles no more events or packets.
 const HIGH_WATER: usize = 64 * 1024;
 /// Bytes of a payload from which on it is sent from the buffer that all its receivers share, instead of a copy.
 const SHARED_PAYLOAD: usize = 16 * 1024;
@@ -181,9 +181,7 @@ pub(super) struct Output {
     limit: usize,
     /// Whether bytes were written and not flushed.
     unflushed: bool,
-    /// Unsent bytes that count as written, as those in the buffer of a socket do.
-    slack: usize,
-    /// Time since which the stream accepts no bytes although the slack is used up.
+    /// Time since which the stream accepts no bytes although some are waiting.
     stalled: Option<Instant>,
     /// Bytes written since the last call of [`Output::take_sent`].
     taken: usize,
@@ -199,7 +197,6 @@ impl Output {
             version,
             limit,
             unflushed: false,
-            slack: 0,
             stalled: None,
             taken: 0,
         }
@@ -263,29 +260,10 @@ impl Output {
 
     /// Returns whether further packets may be queued.
     pub(super) fn has_room(&self) -> bool {
-        self.len() < self.slack + HIGH_WATER
+        self.len() < HIGH_WATER
     }
 
-    /// Sets the unsent bytes that count as written.
-    pub(super) fn set_slack(&mut self, bytes: usize) {
-        self.slack = bytes;
-    }
-
-    /// Charges what is left of a large buffer until it is written or dropped. For an output that outlives its connection.
-    pub(super) fn charge_rest(&mut self, budget: &Budget) {
-        let size = self.bytes.capacity();
-        if size > ALLOWANCE {
-            self.earlier.push_back((Bytes::new(), budget.attach(std::mem::take(&mut self.bytes).freeze(), size)));
-        }
-    }
-
-    /// Notes that the stream accepts no bytes now.
-    fn block<T>(&mut self) -> Poll<T> {
-        self.stalled = (self.len() >= self.slack).then(|| self.stalled.unwrap_or_else(Instant::now));
-        Poll::Pending
-    }
-
-    /// Returns the time since which the stream accepts no bytes although the slack is used up.
+    /// Returns the time since which the stream accepts no bytes although some are waiting.
     pub(super) fn stalled(&self) -> Option<Instant> {
         self.stalled
     }
@@ -327,7 +305,10 @@ impl Output {
                     self.unflushed = true;
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                Poll::Pending => return self.block(),
+                Poll::Pending => {
+                    self.stalled.get_or_insert_with(Instant::now);
+                    return Poll::Pending;
+                }
             }
         }
         (self.earlier, self.bytes) = Default::default();
@@ -338,7 +319,10 @@ impl Output {
                     self.unflushed = false;
                     self.stalled = None;
                 }
-                Poll::Pending => return self.block(),
+                Poll::Pending => {
+                    self.stalled.get_or_insert_with(Instant::now);
+                    return Poll::Pending;
+                }
             }
         }
         Poll::Ready(Ok(()))

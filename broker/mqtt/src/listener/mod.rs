@@ -11,6 +11,7 @@
 pub(crate) mod certificate;
 mod certificate_names;
 mod proxy;
+mod send_buffer;
 mod tickets;
 mod tls;
 mod transport;
@@ -33,6 +34,7 @@ pub use certificate::{Certificate, CertificateStatus};
 pub use tickets::{Secret, Tickets};
 pub use transport::Transport;
 
+use self::send_buffer::BoundedSocket;
 use crate::connection::{Arrival, ClientCount, Context, Guard, Rejected};
 use crate::session::Sessions;
 
@@ -50,9 +52,6 @@ const PROBES: u32 = 3;
 /// Time after which a connection whose other end acknowledges no data is broken. The kernel sends no probes while data waits,
 /// and would repeat it for a quarter of an hour.
 const USER_TIMEOUT: Duration = Duration::from_mins(2);
-/// Unsent bytes in the kernel from which a socket takes no more (`TCP_NOTSENT_LOWAT`). Otherwise it holds up to 4 MiB for a client that
-/// does not read. They count towards the memory limit of the container, and no budget sees them.
-const UNSENT_BYTES: u32 = 64 << 10;
 
 /// A port on which clients are served.
 #[derive(Debug)]
@@ -134,6 +133,7 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         if let Err(error) = tune(&socket) {
             debug!(%error, "failed to set options of a client socket");
         }
+        let socket = BoundedSocket::new(socket, self.context.send_buffers().clone());
         let arrival = Arrival { address: peer, certificate: None, place, clients: self.clients.clone() };
         let (transport, context) = (Arc::clone(&self.transport), Arc::clone(&self.context));
         self.context.drain().tasks().spawn(async move { transport.serve(socket, arrival, context).await });
@@ -146,13 +146,12 @@ fn is_in_reserve(socket: &TcpStream) -> bool {
     getrlimit(Resource::Nofile).current.is_some_and(|limit| number >= limit - limit / 8)
 }
 
-/// Sends small packets at once, bounds the unsent bytes, and finds out when the other end is gone.
+/// Sends small packets at once, and finds out when the other end is gone.
 fn tune(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY).with_retries(PROBES);
     SockRef::from(socket).set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    SockRef::from(socket).set_tcp_keepalive(&probes)?;
-    SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_BYTES)
+    SockRef::from(socket).set_tcp_keepalive(&probes)
 }
 
 /// Returns whether the error concerns one socket only, so that the next accept may succeed at once.
@@ -174,20 +173,5 @@ mod tests {
         assert!(options.keepalive().unwrap());
         assert_eq!(options.tcp_keepalive_time().unwrap(), Duration::from_mins(1));
         assert_eq!(options.tcp_user_timeout().unwrap(), Some(Duration::from_mins(2)));
-    }
-
-    #[tokio::test]
-    async fn the_kernel_holds_little_for_a_client_that_does_not_read() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (socket, _) = listener.accept().await.unwrap();
-        tune(&socket).unwrap();
-        let mut written = 0;
-        while let Ok(bytes) = SockRef::from(&socket).send(&[0; 1024]) {
-            written += bytes;
-        }
-        // The kernel fills the segment that it has begun, of up to 64 KiB.
-        let most = SockRef::from(&client).recv_buffer_size().unwrap() + UNSENT_BYTES as usize + (64 << 10);
-        assert!((1..=most).contains(&written), "{written} bytes");
     }
 }

@@ -200,9 +200,7 @@ impl Session for FakeSession {
         packet_id: Option<PacketId>,
     ) -> impl Future<Output = Published> + Send + 'static {
         assert_ne!(message.topic, "panic", "requested by the test");
-        if message.topic == "slow" {
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        super::take_time_if_slow(&message.topic);
         let published = self.0.state.lock().published;
         self.0.answer(Call::Publish(Box::new(message), packet_id), published)
     }
@@ -353,6 +351,7 @@ impl Principal for User {
     }
 
     fn may_receive(&self, client_id: &str, topic: &MqttStr) -> bool {
+        super::take_time_if_slow(topic);
         self.may_publish(client_id, topic, QoS::AtMostOnce, false).is_ok()
     }
 }

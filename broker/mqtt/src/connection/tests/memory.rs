@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use covey_codec::packet::{Disconnect, Publish, PublishProperties};
+use covey_codec::packet::{Publish, PublishProperties};
 use covey_codec::{Packet, QoS, ReasonCode, encode};
 use tokio::time::{Instant, sleep};
 
@@ -218,39 +218,4 @@ async fn a_small_packet_with_many_filters_ends_its_connection_while_the_budget_i
     client.suback().await;
     client.send(subscribe(2, &[("a", QoS::AtMostOnce); 200])).await;
     client.expect_end(ReasonCode::QuotaExceeded).await;
-}
-
-/// Returns a client that has not read 200 kB of small messages for half a minute.
-async fn paused() -> (Bench, Client) {
-    let bench = Bench::with(Limits { write_slack: 300_000, ..limits() });
-    let mut client = Client::new(bench.stream(1024), V5);
-    client.send(Packet::Connect(Box::new(connect(V5)))).await;
-    client.connack().await;
-    for _ in 0..20 {
-        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 10_000))).await;
-    }
-    sleep(30 * SECOND).await;
-    assert_eq!((bench.fake.waiting_events(), bench.fake.ended().len()), (0, 0));
-    (bench, client)
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_client_may_pause_within_the_slack_while_the_node_has_room() {
-    let (bench, _client) = paused().await;
-    assert!(used(&bench) > 190_000, "the slack is charged");
-    let (_others, begin) = (bench.fake.backlog.node().charge(1 << 19), Instant::now());
-    tokio::time::timeout(11 * SECOND, bench.all_over()).await.expect("the slack has stayed");
-    assert!(begin.elapsed() >= 10 * SECOND, "{:?}", begin.elapsed());
-    assert!(bench.counts.has(Count::Closed(Closed::WriteTimeout)));
-}
-
-#[tokio::test(start_paused = true)]
-async fn unsent_bytes_stay_charged_until_the_socket_is_closed() {
-    let (bench, mut client) = paused().await;
-    client.send(Packet::Disconnect(Disconnect::new(ReasonCode::Success))).await;
-    sleep(SECOND / 2).await;
-    assert_eq!(bench.fake.ended().len(), 1);
-    assert!(used(&bench) > 190_000);
-    bench.all_over().await;
-    assert_eq!(used(&bench), 0);
 }

@@ -40,6 +40,13 @@ const BOTH: [ProtocolVersion; 2] = [V5, V311];
 const PEER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Keeps the thread busy for the topic `slow`.
+fn take_time_if_slow(topic: &str) {
+    if topic == "slow" {
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
 fn limits() -> Limits {
     Limits {
         max_connections: 4,
@@ -59,7 +66,7 @@ fn limits() -> Limits {
         flapping: None,
         response_information: None,
         connect_timeout: 10 * SECOND,
-        write_slack: 0,
+        send_buffer_bytes_max: 1 << 20,
         write_timeout: 10 * SECOND,
         stall_timeout: 5 * SECOND,
     }

@@ -82,6 +82,22 @@ async fn a_client_whose_packets_take_long_leaves_time_for_others() {
     assert_eq!(begun(&bench), 60);
 }
 
+#[tokio::test]
+async fn deliveries_whose_checks_take_long_leave_time_for_others() {
+    let bench = Bench::new();
+    bench.fake.set(|state| state.present = true);
+    let _client = bench.connect_with(Connect { clean_start: false, ..connect(V5) }).await;
+    for _ in 0..16 {
+        let mut slow = delivery(QoS::AtMostOnce, None, 1);
+        slow.message.topic = text("slow");
+        bench.fake.tell(Event::Deliver(slow)).await;
+    }
+    while bench.fake.waiting_events() == 16 {
+        tokio::task::yield_now().await;
+    }
+    assert!(bench.fake.waiting_events() > 8, "{} deliveries were left", bench.fake.waiting_events());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_client_that_takes_nothing_is_closed_after_the_write_timeout() {
     let bench = Bench::new();

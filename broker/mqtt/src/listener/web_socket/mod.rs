@@ -8,7 +8,7 @@ mod head;
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use covey_contract::config::WebSocket as Settings;
@@ -313,7 +313,13 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<IO> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { io, incoming, outgoing } = self.get_mut();
         let before = out.filled().len();
+        let mut without_data = 0;
         while out.filled().len() == before && !incoming.is_closed {
+            // The limits of a connection do not see frames without data.
+            if without_data >= READ {
+                // Its first poll is pending, and wakes the task after the runtime has looked at the other sockets.
+                ready!(pin!(tokio::task::yield_now()).poll(cx));
+            }
             // The same task writes, so that it is woken when the rest of an answer can be written. An error does not
             // end the reading: a client that is gone may have sent DISCONNECT behind its ping.
             drop(outgoing.poll_flush(io, cx));
@@ -324,6 +330,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<IO> {
             if read.filled().is_empty() {
                 break;
             }
+            without_data += read.filled().len();
             if let Err(bad) = incoming.take(read.filled_mut(), out, outgoing) {
                 incoming.is_closed = true;
                 outgoing.status = Some(bad.status());

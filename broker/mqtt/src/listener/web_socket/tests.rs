@@ -204,3 +204,14 @@ async fn the_subprotocol_is_mqtt_where_the_client_offers_it_6_0_0_4() {
         assert_eq!(answer.headers().get(SEC_WEBSOCKET_PROTOCOL).unwrap(), "mqtt");
     }
 }
+
+#[tokio::test]
+async fn frames_without_data_leave_time_for_others() {
+    let (mut client, far) = duplex(1 << 20);
+    let (pong, data) = ([FINAL | PONG, MASKED, 0, 0, 0, 0], [FINAL | BINARY, MASKED | 1, 0, 0, 0, 0, 7]);
+    client.write_all(&[&pong.repeat(5000)[..], &data].concat()).await.unwrap();
+    let mut server = WebSocket::new(far);
+    let mut buffer = [0; READ];
+    assert!(futures::FutureExt::now_or_never(server.read(&mut buffer)).is_none());
+    assert_eq!(server.read_u8().await.unwrap(), 7);
+}

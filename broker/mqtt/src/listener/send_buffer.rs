@@ -1,0 +1,217 @@
+//! Bounds the unsent bytes that the kernel holds for the clients of a node.
+//!
+//! The send buffer of a socket grows to 4 MiB, and counts towards the memory limit of the container. It also lets a client pause,
+//! suits the speed of its link, and is delivered after the close. So a socket may use it, but beyond [`FREE_BYTES`] only as far as a
+//! budget has room. The limit is `TCP_NOTSENT_LOWAT`, which does not count the bytes in flight.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf, copy, sink};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout};
+use tracing::debug;
+
+use crate::budget::{Budget, Charge};
+
+/// Unsent bytes that every socket may have.
+const FREE_BYTES: usize = 64 << 10;
+/// Time after which the next write finds out whether the socket still needs its grant.
+const REVIEW_AFTER: Duration = Duration::from_secs(1);
+/// Time for which the bytes of a grant are still sent after the close.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// A client's socket whose unsent bytes are bounded.
+#[derive(Debug)]
+pub(super) struct BoundedSocket {
+    /// `None` only while it is dropped.
+    stream: Option<TcpStream>,
+    budget: Budget,
+    /// Boxed, since most sockets have none.
+    grant: Option<Box<Grant>>,
+}
+
+/// A higher limit of one socket.
+#[derive(Debug)]
+struct Grant {
+    bytes: usize,
+    since: Instant,
+    _charge: Charge,
+}
+
+impl BoundedSocket {
+    pub(super) fn new(stream: TcpStream, budget: Budget) -> Self {
+        if let Err(error) = set_limit(&stream, FREE_BYTES) {
+            debug!(%error, "failed to limit the send buffer of a client socket");
+        }
+        Self { stream: Some(stream), budget, grant: None }
+    }
+
+    fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+        self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
+    /// Doubles the limit until the socket takes bytes. Returns `None`, and keeps the grant as it is, if the send buffer or the budget
+    /// ends before. A grant that is under review starts from the free bytes again.
+    fn write_with_grant(&mut self, slices: &[IoSlice<'_>], is_review: bool) -> io::Result<Option<usize>> {
+        let Some(stream) = &self.stream else { return Ok(None) };
+        let (socket, held) = (SockRef::from(stream), self.grant.as_ref().map_or(FREE_BYTES, |grant| grant.bytes));
+        let (most, mut bytes) = (socket.send_buffer_size()?, if is_review { FREE_BYTES } else { held });
+        while bytes <= held || (bytes < 2 * most && !self.budget.is_exceeded()) {
+            set_limit(stream, bytes)?;
+            // Not through tokio, which does not try again before the kernel has woken it.
+            match socket.send_vectored(slices) {
+                Ok(written) => {
+                    if bytes != held {
+                        let grant = || Grant { bytes, since: Instant::now(), _charge: self.budget.charge(bytes) };
+                        self.grant = (bytes > FREE_BYTES).then(|| Box::new(grant()));
+                    }
+                    return Ok(Some(written));
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => bytes *= 2,
+                Err(error) => return Err(error),
+            }
+        }
+        set_limit(stream, held).map(|()| None)
+    }
+}
+
+fn set_limit(stream: &TcpStream, bytes: usize) -> io::Result<()> {
+    SockRef::from(stream).set_tcp_notsent_lowat(u32::try_from(bytes).unwrap_or(u32::MAX))
+}
+
+impl AsyncRead for BoundedSocket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for BoundedSocket {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let Some(grant) = self.grant.as_mut().filter(|grant| grant.since.elapsed() >= REVIEW_AFTER) {
+            grant.since = Instant::now();
+            if let Some(written) = self.write_with_grant(slices, true)? {
+                return Poll::Ready(Ok(written));
+            }
+        }
+        let written = match slices {
+            [one] => self.stream()?.poll_write(cx, one),
+            _ => self.stream()?.poll_write_vectored(cx, slices),
+        };
+        // A task that has only used up its turn needs no grant.
+        if written.is_ready() || !tokio::task::coop::has_budget_remaining() {
+            return written;
+        }
+        // The task is registered now, and is woken when the socket is below its limit.
+        self.write_with_grant(slices, false)?.map_or(Poll::Pending, |written| Poll::Ready(Ok(written)))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_shutdown(cx)
+    }
+}
+
+impl Drop for BoundedSocket {
+    /// The kernel would keep the bytes of a grant for minutes. They stay charged for [`LINGER`], and are then discarded.
+    fn drop(&mut self) {
+        let (Some(mut stream), Some(grant)) = (self.stream.take(), self.grant.take()) else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
+        runtime.spawn(async move {
+            let until_closed = async {
+                stream.shutdown().await?;
+                copy(&mut (&mut stream).take(FREE_BYTES as u64), &mut sink()).await
+            };
+            // Errors no longer matter: the connection has ended.
+            drop(timeout(LINGER, until_closed).await);
+            drop(stream.set_zero_linger());
+            drop((stream, grant));
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::net::TcpListener;
+    use tokio::task::coop::unconstrained;
+
+    use super::*;
+
+    const LIMIT: usize = 400 << 10;
+
+    /// Writes to a new client that does not read, until the socket takes no more. Returns both ends and the bytes that it took.
+    async fn filled(budget: &Budget) -> (BoundedSocket, TcpStream, usize) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let accepted = listener.accept().await.unwrap().0;
+        accepted.writable().await.unwrap();
+        let (mut socket, mut written) = (BoundedSocket::new(accepted, budget.clone()), 0);
+        while let Some(bytes) = unconstrained(socket.write(&[7; 1024])).now_or_never() {
+            written += bytes.unwrap();
+        }
+        (socket, client, written)
+    }
+
+    #[tokio::test]
+    async fn the_kernel_holds_much_for_a_client_that_does_not_read_only_while_the_budget_has_room() {
+        let budget = Budget::new(LIMIT);
+        let (first, second) = (filled(&budget).await, filled(&budget).await);
+        assert_eq!(budget.used(), 512 << 10, "the first grant above the limit");
+        // The client has some bytes, and the kernel fills the segment that it has begun.
+        let besides = SockRef::from(&first.1).recv_buffer_size().unwrap() + (64 << 10);
+        assert!((512 << 10..=(512 << 10) + besides).contains(&first.2), "{} bytes", first.2);
+        assert!((FREE_BYTES..=FREE_BYTES + besides).contains(&second.2), "{} bytes", second.2);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_reads_again_gets_everything_and_returns_its_grant() {
+        let budget = Budget::new(LIMIT);
+        let (mut socket, mut client, written) = filled(&budget).await;
+        let (more, mut all) = (vec![7; 8 << 20], vec![0; written + (8 << 20)]);
+        let both = async { tokio::try_join!(socket.write_all(&more), client.read_exact(&mut all)) };
+        timeout(Duration::from_mins(1), both).await.expect("the writer was not woken").unwrap();
+        tokio::time::sleep(REVIEW_AFTER).await;
+        socket.write_all(b"x").await.unwrap();
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn the_bytes_of_a_grant_are_sent_after_the_close() {
+        let (socket, mut client, written) = filled(&Budget::new(LIMIT)).await;
+        drop(socket);
+        assert_eq!(client.read_to_end(&mut vec![]).await.unwrap(), written);
+    }
+
+    #[tokio::test]
+    async fn they_stay_charged_until_they_are_discarded() {
+        let budget = Budget::new(LIMIT);
+        let (socket, mut client, _) = filled(&budget).await;
+        tokio::time::pause();
+        drop(socket);
+        tokio::time::sleep(LINGER / 2).await;
+        assert!(budget.is_exceeded());
+        tokio::time::sleep(LINGER).await;
+        assert_eq!(budget.used(), 0);
+        assert_eq!(client.read_to_end(&mut vec![]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    }
+}
