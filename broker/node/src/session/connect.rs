@@ -92,8 +92,8 @@ impl NodeSessions {
         &self.0.unanswered
     }
 
-    /// Waits for the work that outlives its connection: deferred ends, until they are committed, and changes of durable
-    /// subscriptions.
+    /// Waits for the work that outlives its connection: ends with a will or a new expiry, until they are committed, and
+    /// changes of durable subscriptions.
     pub(crate) async fn finish_deferred_ends(&self) {
         self.0.deferred_ends.close();
         self.0.deferred_ends.wait().await;

@@ -311,8 +311,12 @@ impl Session for NodeSession {
         // Resent until it is answered, also if nobody waits for that.
         let committed = shard.call(Operation::End(end));
         (local.has_will || local.is_durable()).then(|| {
-            let finished = self.queue.lock().finished();
-            committed.then(|_| finished).boxed()
+            let (committed, finished) = (committed.map(drop).shared(), self.queue.lock().finished());
+            // A client may close without waiting. If the node stopped first, its will would be published and its expiry forgotten.
+            if local.has_will || expiry.is_some() {
+                self.spawn("end of a connection", self.context.deferred_ends.track_future(committed.clone()));
+            }
+            committed.then(|()| finished).boxed()
         })
     }
 }

@@ -108,6 +108,16 @@ async fn a_node_that_stops_can_wait_for_an_end_that_follows_its_publishes() {
     assert_eq!(committed.now_or_never(), Some(()));
 }
 
+/// The client closes its socket at once, so no connection waits for the end.
+#[tokio::test]
+async fn a_stop_waits_for_the_end_that_drops_a_will() {
+    let cluster = single_node().await;
+    let device = cluster.admit(0, device()).await;
+    let committed = device.session.end(Ended { drop_will: true, expiry: None }).unwrap();
+    within("the end is committed", cluster.node(0).prepare_stop()).await;
+    assert_eq!(committed.now_or_never(), Some(()));
+}
+
 /// On one thread, the next claim is sent before any task of the former connection runs.
 #[tokio::test]
 async fn the_expiry_of_a_disconnect_is_not_lost_to_the_next_claim() {
