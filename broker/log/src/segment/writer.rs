@@ -265,6 +265,8 @@ impl Writer {
     /// Unlinks all removable segments. Under constant load the writer has no other opportunity.
     fn unlink_purged(&self) -> Result<(), Error> {
         loop {
+            // Each one is an operation of its own.
+            self.shared.steps.fetch_add(2, Ordering::Relaxed);
             let removable = self.shared.ledger.lock().removable();
             match removable {
                 Some(seq) => self.unlink(seq)?,

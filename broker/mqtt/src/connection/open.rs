@@ -326,14 +326,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
     }
 
-    /// Handles what is ready without waiting, then writes as much as the socket accepts. Returns whether work may be
+    /// Handles what is ready without waiting, then writes as much as the socket accepts. Returns whether packets may be
     /// left that can be handled in another turn.
     async fn turn<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<bool, Ending> {
         while let Some(reply) = self.replies.next().now_or_never() {
             self.on_reply(reply)?;
         }
         let has_more = self.decode()?;
-        let has_events = self.handle_events()?;
+        if self.handle_events()? {
+            yield_now().await;
+        }
         offer(io, &mut self.output).await?;
         match self.output.take_sent() {
             0 => {}
@@ -342,7 +344,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         self.watch_held_publishes();
         self.charge_memory()?;
         // The write may have made room for packets that are buffered already: nothing else wakes the loop for them.
-        Ok(has_events || !self.checks.is_empty() || (has_more && self.is_readable()))
+        Ok(!self.checks.is_empty() || (has_more && self.is_readable()))
     }
 
     fn on_wake(&mut self, wake: Wake) -> Result<(), Ending> {

@@ -9,18 +9,19 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf, copy, sink};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 use tracing::debug;
 
 use crate::budget::{Budget, Charge};
 
 /// Unsent bytes that every socket may have.
 const FREE_BYTES: usize = 64 << 10;
-/// Time after which the next write finds out whether the socket still needs its grant.
+/// Interval at which a socket finds out how much of its grant it still needs.
 const REVIEW_AFTER: Duration = Duration::from_secs(1);
 /// Time for which the bytes of a grant are still sent after the close.
 const LINGER: Duration = Duration::from_secs(10);
@@ -39,7 +40,8 @@ pub(super) struct BoundedSocket {
 #[derive(Debug)]
 struct Grant {
     bytes: usize,
-    since: Instant,
+    /// `None` once the socket is shut down: it is then always writable, so a review would learn nothing.
+    review: Option<Pin<Box<Sleep>>>,
     _charge: Charge,
 }
 
@@ -55,28 +57,74 @@ impl BoundedSocket {
         self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
-    /// Doubles the limit until the socket takes bytes. Returns `None`, and keeps the grant as it is, if the send buffer or the budget
-    /// ends before. A grant that is under review starts from the free bytes again.
-    fn write_with_grant(&mut self, slices: &[IoSlice<'_>], is_review: bool) -> io::Result<Option<usize>> {
+    fn limit(&self) -> usize {
+        self.grant.as_ref().map_or(FREE_BYTES, |grant| grant.bytes)
+    }
+
+    /// Charges a new limit, which the socket has already.
+    fn charge(&mut self, bytes: usize) {
+        let grant = || Grant { bytes, review: Some(Box::pin(sleep(REVIEW_AFTER))), _charge: self.budget.charge(bytes) };
+        self.grant = (bytes > FREE_BYTES).then(|| Box::new(grant()));
+    }
+
+    /// Doubles the limit until the socket takes bytes. Returns `None`, and keeps the limit, if the send buffer or the budget ends before.
+    fn write_with_grant(&mut self, slices: &[IoSlice<'_>]) -> io::Result<Option<usize>> {
         let Some(stream) = &self.stream else { return Ok(None) };
-        let (socket, held) = (SockRef::from(stream), self.grant.as_ref().map_or(FREE_BYTES, |grant| grant.bytes));
-        let (most, mut bytes) = (socket.send_buffer_size()?, if is_review { FREE_BYTES } else { held });
-        while bytes <= held || (bytes < 2 * most && !self.budget.is_exceeded()) {
-            set_limit(stream, bytes)?;
+        let (socket, held) = (SockRef::from(stream), self.limit());
+        let (most, mut bytes) = (socket.send_buffer_size()?, held);
+        loop {
             // Not through tokio, which does not try again before the kernel has woken it.
             match socket.send_vectored(slices) {
-                Ok(written) => {
-                    if bytes != held {
-                        let grant = || Grant { bytes, since: Instant::now(), _charge: self.budget.charge(bytes) };
-                        self.grant = (bytes > FREE_BYTES).then(|| Box::new(grant()));
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                written => {
+                    if bytes > held {
+                        self.charge(bytes);
                     }
-                    return Ok(Some(written));
+                    return written.map(Some);
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => bytes *= 2,
-                Err(error) => return Err(error),
             }
+            if bytes >= most || self.budget.is_exceeded() {
+                return set_limit(stream, held).map(|()| None);
+            }
+            bytes *= 2;
+            set_limit(stream, bytes)?;
         }
-        set_limit(stream, held).map(|()| None)
+    }
+
+    /// Lowers the limit to the least one at which the socket is writable. A write would not tell: the kernel appends to the last
+    /// segment at any limit.
+    fn review(&mut self) -> io::Result<()> {
+        let Some(stream) = &self.stream else { return Ok(()) };
+        let (held, mut bytes) = (self.limit(), FREE_BYTES);
+        loop {
+            set_limit(stream, bytes)?;
+            if bytes >= held || poll(&mut [PollFd::new(stream, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
+                self.charge(bytes);
+                return Ok(());
+            }
+            bytes *= 2;
+        }
+    }
+
+    /// Reviews the grant if that is due, and has the task woken for the next review.
+    fn review_if_due(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while let Some(review) = self.grant.as_mut().and_then(|grant| grant.review.as_mut())
+            && review.as_mut().poll(cx).is_ready()
+        {
+            self.review()?;
+        }
+        Ok(())
+    }
+
+    /// Reviews the grant for the last time, before the socket is shut down.
+    fn end_reviews(&mut self) -> io::Result<()> {
+        if self.grant.as_ref().is_some_and(|grant| grant.review.is_some()) {
+            self.review()?;
+        }
+        if let Some(grant) = &mut self.grant {
+            grant.review = None;
+        }
+        Ok(())
     }
 }
 
@@ -86,6 +134,7 @@ fn set_limit(stream: &TcpStream, bytes: usize) -> io::Result<()> {
 
 impl AsyncRead for BoundedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.review_if_due(cx)?;
         self.stream()?.poll_read(cx, buf)
     }
 }
@@ -100,12 +149,7 @@ impl AsyncWrite for BoundedSocket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let Some(grant) = self.grant.as_mut().filter(|grant| grant.since.elapsed() >= REVIEW_AFTER) {
-            grant.since = Instant::now();
-            if let Some(written) = self.write_with_grant(slices, true)? {
-                return Poll::Ready(Ok(written));
-            }
-        }
+        self.review_if_due(cx)?;
         let written = match slices {
             [one] => self.stream()?.poll_write(cx, one),
             _ => self.stream()?.poll_write_vectored(cx, slices),
@@ -115,7 +159,7 @@ impl AsyncWrite for BoundedSocket {
             return written;
         }
         // The task is registered now, and is woken when the socket is below its limit.
-        self.write_with_grant(slices, false)?.map_or(Poll::Pending, |written| Poll::Ready(Ok(written)))
+        self.write_with_grant(slices)?.map_or(Poll::Pending, |written| Poll::Ready(Ok(written)))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -127,6 +171,7 @@ impl AsyncWrite for BoundedSocket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.end_reviews()?;
         self.stream()?.poll_shutdown(cx)
     }
 }
@@ -134,15 +179,18 @@ impl AsyncWrite for BoundedSocket {
 impl Drop for BoundedSocket {
     /// The kernel would keep the bytes of a grant for minutes. They stay charged for [`LINGER`], and are then discarded.
     fn drop(&mut self) {
-        let (Some(mut stream), Some(grant)) = (self.stream.take(), self.grant.take()) else { return };
         let Ok(runtime) = Handle::try_current() else { return };
+        // Errors no longer matter: the connection has ended.
+        drop(self.end_reviews());
+        let (Some(mut stream), Some(grant)) = (self.stream.take(), self.grant.take()) else { return };
         runtime.spawn(async move {
-            let until_closed = async {
+            let until_broken = async {
                 stream.shutdown().await?;
-                copy(&mut (&mut stream).take(FREE_BYTES as u64), &mut sink()).await
+                copy(&mut (&mut stream).take(FREE_BYTES as u64), &mut sink()).await?;
+                // A client that has closed its side may still read.
+                std::future::pending::<io::Result<()>>().await
             };
-            // Errors no longer matter: the connection has ended.
-            drop(timeout(LINGER, until_closed).await);
+            drop(timeout(LINGER, until_broken).await);
             drop(stream.set_zero_linger());
             drop((stream, grant));
         });
@@ -190,14 +238,25 @@ mod tests {
         let (more, mut all) = (vec![7; 8 << 20], vec![0; written + (8 << 20)]);
         let both = async { tokio::try_join!(socket.write_all(&more), client.read_exact(&mut all)) };
         timeout(Duration::from_mins(1), both).await.expect("the writer was not woken").unwrap();
-        tokio::time::sleep(REVIEW_AFTER).await;
-        socket.write_all(b"x").await.unwrap();
+        timeout(2 * REVIEW_AFTER, socket.read_u8()).await.unwrap_err();
         assert_eq!(budget.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_grant_stays_while_its_bytes_are_unsent() {
+        let budget = Budget::new(LIMIT);
+        let (mut socket, _client, _) = filled(&budget).await;
+        for _ in 0..2 {
+            timeout(REVIEW_AFTER * 3 / 2, socket.read_u8()).await.unwrap_err();
+            assert_eq!(budget.used(), 512 << 10);
+            socket.shutdown().await.unwrap();
+        }
     }
 
     #[tokio::test]
     async fn the_bytes_of_a_grant_are_sent_after_the_close() {
         let (socket, mut client, written) = filled(&Budget::new(LIMIT)).await;
+        client.shutdown().await.unwrap();
         drop(socket);
         assert_eq!(client.read_to_end(&mut vec![]).await.unwrap(), written);
     }
@@ -208,9 +267,9 @@ mod tests {
         let (socket, mut client, _) = filled(&budget).await;
         tokio::time::pause();
         drop(socket);
-        tokio::time::sleep(LINGER / 2).await;
+        sleep(LINGER / 2).await;
         assert!(budget.is_exceeded());
-        tokio::time::sleep(LINGER).await;
+        sleep(LINGER).await;
         assert_eq!(budget.used(), 0);
         assert_eq!(client.read_to_end(&mut vec![]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
