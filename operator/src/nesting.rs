@@ -34,7 +34,7 @@ struct Scanner {
     /// Objects and arrays that are open.
     depth: usize,
     in_string: bool,
-    /// Whether the last byte was a backslash that escapes the next one.
+    /// True after a backslash that escapes the next byte.
     escapes: bool,
 }
 

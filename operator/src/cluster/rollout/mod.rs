@@ -47,10 +47,10 @@ pub enum Step {
     Replace { ordinal: u32, pod: String, uid: String, serving: bool },
 }
 
-/// What a rollout depends on besides the nodes.
+/// The inputs of a rollout other than the state of the nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Terms {
-    /// Whether the cluster is formed. Before that no node holds data, and none is needed by the others.
+    /// True once the cluster is formed. Before that no node holds data, and none is needed by the others.
     pub is_formed: bool,
     /// Time that a pod of the new template must have been ready before the next pod is evicted.
     pub min_ready: SignedDuration,
@@ -84,7 +84,7 @@ pub fn next(nodes: &[Node], revision: Option<&str>, terms: &Terms, now: Timestam
     let is_left_out = |node: &Node| node.pod.is_none() && is_newcomer(node) && has_no_room(node);
     let absent = |node: &&Node| node.pod.as_ref().is_none_or(|pod| pod.terminating) && !is_left_out(node);
     if let Some(node) = nodes.iter().find(absent) {
-        // What is wrong with a pod that is stopping says nothing about the next one.
+        // The problem of a stopping pod does not apply to its replacement.
         let problem = node.problem.as_ref().filter(|_| node.pod.is_none());
         return problem.map_or_else(
             || wait(format!("pod {} is being replaced", node.name)),
