@@ -26,6 +26,17 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     sync_dir(dir)
 }
 
+/// Creates a directory and its missing parents. Those that it creates are durable when it returns.
+///
+/// # Errors
+/// A directory cannot be created, or its parent cannot be fsynced.
+pub fn create_dirs(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+    fs::create_dir_all(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
+}
+
 /// Makes the creations, renames and removals in a directory durable.
 ///
 /// # Errors

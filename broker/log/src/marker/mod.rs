@@ -305,7 +305,7 @@ impl Directory {
             Ok(marker)
         };
         judge()?;
-        fs::create_dir_all(dir).map_err(io_error("create", dir))?;
+        crate::fs::create_dirs(dir).map_err(io_error("create", dir))?;
         let lock = lock(dir)?;
         // Another process may have written the marker before the lock was taken.
         let Some(marker) = judge()? else {

@@ -41,7 +41,6 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -260,8 +259,8 @@ struct Shared {
     work: Condvar,
     /// Segments and the live entries that they hold.
     ledger: Mutex<Ledger>,
-    /// Raised when the writer begins a write or an unlink, and when it ends one.
-    steps: AtomicU64,
+    /// The file operation that the writer is in.
+    operation: writer::Operation,
 }
 
 /// Stops the writer when the last handle is dropped.
@@ -322,7 +321,7 @@ impl Log {
         let shared = Arc::new(Shared {
             dir: dir.to_owned(),
             options,
-            steps: AtomicU64::new(0),
+            operation: writer::Operation::default(),
             state: Mutex::new(State {
                 groups: opened.groups,
                 queue: VecDeque::new(),
@@ -394,7 +393,7 @@ impl Log {
 
     /// Returns a number that identifies the file operation in progress; `None` if the writer is idle. It takes no lock.
     pub fn operation(&self) -> Option<u64> {
-        Some(self.handle.shared.steps.load(Ordering::Relaxed)).filter(|steps| steps % 2 == 1)
+        self.handle.shared.operation.current()
     }
 
     /// Returns the end of what is durable.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::time::Instant;
 
@@ -165,17 +165,12 @@ impl Writer {
 
     /// Waits for work and does it. Returns `false` if the log is closed or has failed.
     fn work(&mut self) -> bool {
-        let work = self.next_work();
-        self.shared.steps.fetch_add(1, Ordering::Relaxed);
-        let (result, batch) = match work {
+        let (result, batch) = match self.next_work() {
             Work::Write(batch) => (self.write(&batch), batch),
             Work::Unlink(seq) => (self.unlink(seq), Vec::new()),
-            Work::Stop => {
-                self.shared.steps.fetch_add(1, Ordering::Relaxed);
-                return false;
-            }
+            Work::Stop => return false,
         };
-        self.shared.steps.fetch_add(1, Ordering::Relaxed);
+        self.shared.operation.end();
         if let Err(error) = result {
             fail(&self.shared, &error, batch);
             return false;
@@ -219,9 +214,11 @@ impl Writer {
     fn write(&mut self, batch: &[Submission]) -> Result<(), Error> {
         let is_full = self.current.bytes >= self.shared.options.segment_bytes;
         if is_full {
+            self.shared.operation.begin();
             self.roll().map_err(|source| failed("start a segment of", source))?;
             self.unlink_purged()?;
         }
+        self.shared.operation.begin();
         self.frame.clear();
         for record in batch.iter().flat_map(|submission| &submission.records) {
             self.frame.push(record).map_err(|source| failed("encode", io::Error::other(source)))?;
@@ -265,8 +262,6 @@ impl Writer {
     /// Unlinks all removable segments. Under constant load the writer has no other opportunity.
     fn unlink_purged(&self) -> Result<(), Error> {
         loop {
-            // Each one is an operation of its own.
-            self.shared.steps.fetch_add(2, Ordering::Relaxed);
             let removable = self.shared.ledger.lock().removable();
             match removable {
                 Some(seq) => self.unlink(seq)?,
@@ -278,12 +273,34 @@ impl Writer {
     /// Unlinks the oldest segment. The directory is fsynced each time, so that a crash cannot restore an older segment
     /// without the following ones.
     fn unlink(&self, seq: u64) -> Result<(), Error> {
+        self.shared.operation.begin();
         let disk = self.shared.options.disk.as_ref();
         disk.remove(&self.shared.dir.join(segment_name(seq)))
             .map_err(|source| failed("remove a segment of", source))?;
         disk.sync_dir(&self.shared.dir).map_err(|source| failed("remove a segment of", source))?;
         self.shared.ledger.lock().remove_oldest();
         Ok(())
+    }
+}
+
+/// Number of the writer's file operation: odd while one is in progress. Only the writer changes it.
+#[derive(Debug, Default)]
+pub(super) struct Operation(AtomicU64);
+
+impl Operation {
+    /// Begins an operation, and ends the one in progress if there is one.
+    fn begin(&self) {
+        self.0.store((self.0.load(Ordering::Relaxed) + 1) | 1, Ordering::Relaxed);
+    }
+
+    /// Ends the operation in progress.
+    fn end(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of the operation in progress; `None` if there is none.
+    pub(super) fn current(&self) -> Option<u64> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|number| number % 2 == 1)
     }
 }
 

@@ -47,6 +47,8 @@ pub(crate) struct Tables {
     applied: Mutex<Applied>,
     /// Locked during a compaction.
     compacting: Mutex<()>,
+    /// Set once a write or a compaction has failed.
+    has_failed: AtomicBool,
     /// Keeps the store open.
     _store: StateStore,
 }
@@ -66,8 +68,8 @@ impl Tables {
         let tree = config.use_cache(store.cache.clone()).use_descriptor_table(Some(files)).open()?;
         next.set(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
         let applied = Mutex::new(read_applied(&tree)?);
-        let (is_current, compacting) = (AtomicBool::new(is_current), Mutex::default());
-        Ok(Self { tree, generation, dir, is_current, applied, compacting, _store: store.clone() })
+        let (is_current, compacting, has_failed) = (AtomicBool::new(is_current), Mutex::default(), false.into());
+        Ok(Self { tree, generation, dir, is_current, applied, compacting, has_failed, _store: store.clone() })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -110,7 +112,7 @@ impl Tables {
             }
         }
         let mut stored = self.applied.lock();
-        ingestion.finish()?;
+        self.change(|| ingestion.finish())?;
         if let Some(applied) = applied {
             stored.clone_from(applied);
         }
@@ -158,14 +160,29 @@ impl Tables {
         let shape = || (0..).map_while(|level| self.tree.level_table_count(level)).collect::<Vec<_>>();
         let _compacting = self.compacting.lock();
         let before = shape();
-        self.tree.compact(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)), NEWEST)?;
+        self.change(|| self.tree.compact(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)), NEWEST))?;
         Ok(shape() != before)
     }
 
     /// Writes all rows into new tables and removes the old ones, with everything that was deleted or replaced.
     pub(super) fn compact_all(&self) -> Result<(), StoreError> {
         let _compacting = self.compacting.lock();
-        Ok(self.tree.major_compact(TABLE_BYTES, NEWEST)?)
+        self.change(|| self.tree.major_compact(TABLE_BYTES, NEWEST))
+    }
+
+    /// Makes a change that ends with a new manifest, unless an earlier one has failed. The manifest of the failed change may be the
+    /// current one on disk. The tree would write that file again in place, and a crash would then leave no readable manifest.
+    /// A change that has begun before the failure is not stopped.
+    fn change(&self, change: impl FnOnce() -> lsm_tree::Result<()>) -> Result<(), StoreError> {
+        if self.has_failed.load(Ordering::Relaxed) {
+            return Err(StoreError::Incomplete);
+        }
+        change().map_err(|error| {
+            self.has_failed.store(true, Ordering::Relaxed);
+            // A refused change may end the process before the caller reports the cause.
+            tracing::error!(dir = %self.dir.display(), %error, "failed to change the state store");
+            error.into()
+        })
     }
 }
 

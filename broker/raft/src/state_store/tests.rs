@@ -242,3 +242,21 @@ fn the_position_of_a_checkpoint_is_known_without_filling_the_cache() {
     assert_eq!(stored(&group).len(), 5);
     assert!(group.store.cache.size() > 0, "rows are read through the cache");
 }
+
+/// The manifest of the failed write may be the current one on disk. The next change would write that file again, in place.
+#[test]
+fn after_a_failed_write_the_tables_do_not_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    (1..=5).for_each(|index| write(&group, index, |rows| rows.put("a", index.to_string())));
+    let tables = group.tables();
+    let manifest = tables.dir().join("v6");
+    fs::create_dir(&manifest).unwrap();
+    collect(&group, 6, |rows| rows.put("a", "6"));
+    group.checkpoint().unwrap_err();
+    fs::remove_dir(&manifest).unwrap();
+    assert!(matches!(tables.compact_step(), Err(StoreError::Incomplete)));
+    assert!(matches!(tables.compact_all(), Err(StoreError::Incomplete)));
+    assert!(!manifest.exists());
+    assert_eq!(group.get(b"a").unwrap(), Some("6".into()));
+}
