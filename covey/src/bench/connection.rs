@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use super::address::{Brokers, Stream};
 
 const V5: ProtocolVersion = ProtocolVersion::V5;
-/// Time for each answer to CONNECT and SUBSCRIBE.
-const ANSWER: Duration = Duration::from_secs(10);
+/// Time for each answer of the broker, and in which it must read what is sent.
+pub(super) const ANSWER: Duration = Duration::from_secs(10);
 /// Time in which a broker closes a connection after DISCONNECT.
 const CLOSE: Duration = Duration::from_secs(1);
 /// Interval between two PINGREQ.
@@ -103,12 +103,16 @@ impl Connection {
         self.output.len() >= WRITE
     }
 
+    /// Sends the packets that were put.
     pub(super) async fn flush(&mut self) -> Result<()> {
-        if !self.output.is_empty() {
-            self.stream.write_all_buf(&mut self.output).await?;
-            self.stream.flush().await?;
+        if self.output.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let written = async {
+            self.stream.write_all_buf(&mut self.output).await?;
+            self.stream.flush().await
+        };
+        Ok(timeout(ANSWER, written).await.map_err(|_| anyhow!("the broker did not read within {ANSWER:?}"))??)
     }
 
     /// Waits for more bytes. Cancel safe.

@@ -26,7 +26,7 @@ pub(super) struct Connects {
 
 impl Connects {
     pub(super) fn new(brokers: Arc<Brokers>, client: Client, flow: Arc<Flow>, begin: Instant) -> Result<Self> {
-        let received = Received { arrivals: vec![], latencies: histogram()?, last: Duration::ZERO };
+        let received = Received { arrivals: vec![], latencies: histogram()?, last: Duration::ZERO, is_cut_off: false };
         Ok(Self { brokers, client, flow, begin, received })
     }
 

@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use covey_codec::packet::{Ack, Publish};
 use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
 use tokio::time::{Instant, interval_at, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Ended;
-use super::connection::{Connection, PING};
+use super::connection::{ANSWER, Connection, PING};
 use super::count::Numbers;
 use super::flow::Flow;
 use super::message::Stamp;
@@ -19,8 +19,6 @@ use super::pace::Pace;
 
 /// Time without a delivery after which a publisher goes on without those that are missing at QoS 0.
 const WRITE_OFF: Duration = Duration::from_secs(1);
-/// Time without an acknowledgement after which no more are awaited.
-const STALL: Duration = Duration::from_secs(10);
 
 /// What a publisher is to do.
 #[derive(Debug, Clone)]
@@ -113,7 +111,9 @@ impl Publisher {
         }
         self.connection.flush().await?;
         while !self.in_flight.is_empty() {
-            let Ok(read) = timeout(STALL, self.connection.fill()).await else { break };
+            let Ok(read) = timeout(ANSWER, self.connection.fill()).await else {
+                bail!("the broker did not acknowledge messages within {ANSWER:?}");
+            };
             read?;
             self.take_acknowledgements()?;
             self.connection.flush().await?;

@@ -180,7 +180,7 @@ mod tests {
         for latency in latencies {
             all.record(latency * 1000).unwrap();
         }
-        (Received { arrivals: vec![], latencies: all, last }, Err(anyhow::anyhow!("closed")))
+        (Received { arrivals: vec![], latencies: all, last, is_cut_off: true }, Err(anyhow::anyhow!("closed")))
     }
 
     fn report() -> Report {

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::address::Brokers;
 use super::connection::{Client, Connection};
 use super::connects::Connects;
-use super::count::Arrivals;
+use super::count::Faults;
 use super::flow::{Flow, print_progress, settled, totals};
 use super::pace::Pace;
 use super::publisher::{Publisher, Sent, Task};
@@ -123,23 +123,27 @@ impl<'a> Messages<'a> {
             let connections = all(subscribers, async |number| self.connect(number, true).await).await?;
             receiving = self.receive(connections, begin, from, &finish)?;
         }
-        let accepted: u64 = sent.iter().map(|(sent, _)| sent.accepted.len()).sum();
-        settled(&self.flows, accepted * u64::from(self.shape.deliveries())).await;
+        // Not only the accepted ones: a message whose acknowledgement is missing may be delivered too.
+        let possible: u64 = sent.iter().map(|(sent, _)| u64::from(sent.count) - sent.refused).sum();
+        settled(&self.flows, possible * u64::from(self.shape.deliveries())).await;
         finish.cancel();
         let received = joined(receiving).await?;
         progress.abort();
         let mut report = Report::new(&received, from)?;
-        report.accepted = accepted;
         self.count(&mut report, &sent, &received);
         Ok(report)
     }
 
+    /// Returns the client of a subscriber.
+    fn subscriber(&self, number: u32) -> Client {
+        let client = self.run.client("s", number, self.shape.session != Session::Transient);
+        // Publisher and subscriber of a pair use different brokers if there are several.
+        Client { number: number + 1, ..client }
+    }
+
     /// Connects a subscriber.
     async fn connect(&self, number: u32, resumes: bool) -> Result<Connection> {
-        let mut client = self.run.client("s", number, self.shape.session != Session::Transient);
-        // Publisher and subscriber of a pair use different brokers if there are several.
-        client.number += 1;
-        Connection::open(&self.run.brokers, &client, resumes).await
+        Connection::open(&self.run.brokers, &self.subscriber(number), resumes).await
     }
 
     async fn subscribe(&self, number: u32) -> Result<Connection> {
@@ -189,28 +193,44 @@ impl<'a> Messages<'a> {
     ) -> Result<Vec<JoinHandle<Ended<Received>>>> {
         let topics = self.flows.chunks(self.shape.publishers as usize);
         let flows = topics.flat_map(|flows| (0..self.shape.subscribers).map(move |_| flows.to_vec()));
-        let spawn = |(connection, flows)| {
-            let subscriber = Subscriber::new(connection, flows, self.shape.most_messages())?;
+        let spawn = |(number, (connection, flows))| {
+            let (brokers, client) = (self.run.brokers.clone(), self.subscriber(number));
+            let subscriber = Subscriber::new(brokers, client, connection, flows, self.shape.most_messages())?;
             Ok::<_, anyhow::Error>(tokio::spawn(subscriber.run(begin, from, finish.clone())))
         };
-        connections.into_iter().zip(flows).map(spawn).collect()
+        (0..).zip(connections.into_iter().zip(flows)).map(spawn).collect()
     }
 
     /// Adds what the clients counted to the report.
     fn count(&self, report: &mut Report, sent: &[Ended<Sent>], received: &[Ended<Received>]) {
-        let of_topic = received.chunks(self.shape.subscribers as usize);
+        let (of_topic, is_shared) = (received.chunks(self.shape.subscribers as usize), self.shape.is_shared);
+        let mut of_cut_off = Faults::default();
         for (publishers, subscribers) in sent.chunks(self.shape.publishers as usize).zip(of_topic) {
-            for (index, (sent, _)) in publishers.iter().enumerate() {
-                let arrivals = subscribers.iter().filter_map(|(received, _)| received.arrivals.get(index));
-                let arrivals: Vec<&Arrivals> = arrivals.collect();
-                report.faults.add(&sent.accepted, &arrivals, self.shape.is_shared);
+            // The broker may still have the messages of a subscriber that is cut off, or need not keep them.
+            let is_share_cut_off = is_shared && subscribers.iter().any(|(received, _)| received.is_cut_off);
+            let (cut_off, connected): (Vec<_>, Vec<_>) =
+                subscribers.iter().partition(|(received, _)| received.is_cut_off || is_share_cut_off);
+            for (faults, subscribers) in [(&mut of_cut_off, cut_off), (&mut report.faults, connected)] {
+                for (index, (sent, _)) in publishers.iter().enumerate().filter(|_| !subscribers.is_empty()) {
+                    let arrivals = subscribers.iter().filter_map(|(received, _)| received.arrivals.get(index));
+                    faults.add(&sent.accepted, &arrivals.collect::<Vec<_>>(), is_shared);
+                }
             }
         }
+        let Faults { lost: unchecked, doubled, out_of_order } = of_cut_off;
+        report.faults.doubled += doubled;
+        report.faults.out_of_order += out_of_order;
         (report.sent, report.completed) = totals(&self.flows);
+        report.accepted = sent.iter().map(|(sent, _)| sent.accepted.len()).sum();
         report.refused = sent.iter().map(|(sent, _)| sent.refused).sum();
         report.add_errors(sent.iter().map(|(_, result)| result));
         if let Some(refusal) = sent.iter().find_map(|(sent, _)| sent.refusal) {
             report.problems.push(format!("the broker refused {} messages: {refusal:?}", report.refused));
+        }
+        if unchecked > 0 {
+            report.problems.push(format!(
+                "{unchecked} deliveries are missing at disconnected subscribers, and do not count as lost"
+            ));
         }
         if report.faults.lost > 0 && self.run.qos != QoS::AtMostOnce {
             let lost = report.faults.lost;

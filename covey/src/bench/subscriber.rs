@@ -7,15 +7,19 @@ use anyhow::{Context as _, Result};
 use covey_codec::packet::{Ack, Publish};
 use covey_codec::{Packet, QoS};
 use hdrhistogram::Histogram;
-use tokio::time::{Instant, interval_at};
+use tokio::time::{Instant, interval_at, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Ended;
-use super::connection::{Connection, PING};
+use super::address::Brokers;
+use super::connection::{Client, Connection, PING};
 use super::count::Arrivals;
 use super::flow::Flow;
 use super::message::Stamp;
 use super::report::{histogram, micros};
+
+/// Pause before each attempt to resume a session.
+const RETRY: Duration = Duration::from_millis(100);
 
 /// What a subscriber received.
 pub(super) struct Received {
@@ -25,10 +29,14 @@ pub(super) struct Received {
     pub(super) latencies: Histogram<u64>,
     /// Time of the last message since the begin of the run.
     pub(super) last: Duration,
+    /// Whether the client had no connection at the end of the run.
+    pub(super) is_cut_off: bool,
 }
 
 /// A subscriber.
 pub(super) struct Subscriber {
+    brokers: Arc<Brokers>,
+    client: Client,
     connection: Connection,
     /// Publishers of the topic.
     flows: Vec<Arc<Flow>>,
@@ -38,31 +46,55 @@ pub(super) struct Subscriber {
 }
 
 impl Subscriber {
-    pub(super) fn new(connection: Connection, flows: Vec<Arc<Flow>>, most: u32) -> Result<Self> {
+    pub(super) fn new(
+        brokers: Arc<Brokers>,
+        client: Client,
+        connection: Connection,
+        flows: Vec<Arc<Flow>>,
+        most: u32,
+    ) -> Result<Self> {
         let arrivals = flows.iter().map(|_| Arrivals::default()).collect();
-        let received = Received { arrivals, latencies: histogram()?, last: Duration::ZERO };
-        Ok(Self { connection, flows, most, received })
+        let received = Received { arrivals, latencies: histogram()?, last: Duration::ZERO, is_cut_off: false };
+        Ok(Self { brokers, client, connection, flows, most, received })
     }
 
     /// Receives until `finish`. The latency of a message that was sent before `from`, a time since `begin`, counts from
-    /// then. Returns what was received also if the connection ended.
+    /// then. If the connection ends, a durable session is resumed. Returns what was received, and the first error.
     pub(super) async fn run(mut self, begin: Instant, from: Duration, finish: CancellationToken) -> Ended<Received> {
-        let result = self.receive(begin, from, &finish).await;
+        let mut result = Ok(());
+        while let Err(error) = self.receive(begin, from, &finish).await {
+            result = result.and(Err(error));
+            if !self.client.is_durable || finish.run_until_cancelled(self.resume()).await.is_none() {
+                self.received.is_cut_off = true;
+                break;
+            }
+        }
         (self.received, result)
+    }
+
+    /// Tries one broker after the other until one accepts the client.
+    async fn resume(&mut self) {
+        loop {
+            sleep(RETRY).await;
+            self.client.number += 1;
+            if let Ok(connection) = Connection::open(&self.brokers, &self.client, true).await {
+                self.connection = connection;
+                return;
+            }
+        }
     }
 
     async fn receive(&mut self, begin: Instant, from: Duration, finish: &CancellationToken) -> Result<()> {
         let mut pings = interval_at(Instant::now() + PING, PING);
         loop {
+            // Before the first read too: messages may have arrived together with CONNACK.
+            self.take(begin.elapsed(), from)?;
+            self.connection.flush().await?;
             tokio::select! {
-                read = self.connection.fill() => {
-                    read?;
-                    self.take(begin.elapsed(), from)?;
-                }
+                read = self.connection.fill() => read?,
                 _ = pings.tick() => self.connection.put(&Packet::PingReq)?,
                 () = finish.cancelled() => return self.connection.leave(false).await,
             }
-            self.connection.flush().await?;
         }
     }
 

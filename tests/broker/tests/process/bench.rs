@@ -1,11 +1,11 @@
-//! `covey bench`: it measures each scenario, and notices a broker that loses what it acknowledged.
+//! `covey bench`: it measures each scenario, and tells a broker that loses what it acknowledged from one that fails.
 
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use bytes::BytesMut;
-use covey_codec::packet::{Ack, AckProperties, ConnAck, SubAck};
-use covey_codec::{Decoder, Packet, ProtocolVersion, ReasonCode, encode};
+use covey_codec::packet::{Ack, AckProperties, ConnAck, Publish, SubAck};
+use covey_codec::{Decoder, Packet, ProtocolVersion, QoS, ReasonCode, encode};
 use covey_tests::Result;
 use covey_tests::local::{Local, free_port, run};
 use serde_json::Value;
@@ -52,11 +52,62 @@ async fn every_scenario_completes_without_loss() -> Result<()> {
 
 type Writer = Arc<Mutex<OwnedWriteHalf>>;
 
-/// A broker for one topic with one subscriber. It acknowledges every message and drops each hundredth.
+/// What a [`Fake`] does at each hundredth message.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Fault {
+    /// It acknowledges the message and does not deliver it.
+    #[default]
+    Loses,
+    /// It stops reading from the publisher.
+    Hangs,
+    /// It closes the connection of the subscriber, and sends the message together with the subscriber's next CONNACK.
+    Disconnects,
+}
+
+/// A broker for one topic with one subscriber.
 #[derive(Default)]
-struct Lossy {
+struct Fake {
+    fault: Fault,
     subscriber: Option<Writer>,
+    /// Encoded messages that wait for the subscriber.
+    queue: BytesMut,
     messages: u32,
+}
+
+impl Fake {
+    /// Takes a message, and returns whether to go on reading.
+    async fn publish(&mut self, message: Publish, publisher: &Writer) -> Result<bool> {
+        if let Some(packet_id) = message.packet_id {
+            send(publisher, &Packet::PubAck(Ack::success(packet_id))).await?;
+        }
+        self.messages += 1;
+        match self.messages.is_multiple_of(100).then_some(self.fault) {
+            Some(Fault::Loses) => return Ok(true),
+            Some(Fault::Hangs) => return Ok(false),
+            Some(Fault::Disconnects) => {
+                if let Some(subscriber) = self.subscriber.take() {
+                    subscriber.lock().await.shutdown().await?;
+                }
+            }
+            None => {}
+        }
+        match &self.subscriber {
+            Some(subscriber) => send(subscriber, &Packet::Publish(message)).await?,
+            None => encode(&Packet::Publish(message), ProtocolVersion::V5, &mut self.queue)?,
+        }
+        Ok(true)
+    }
+
+    async fn connect(&mut self, resumes: bool, client: &Writer) -> Result<()> {
+        let mut bytes = BytesMut::new();
+        let answer = Packet::ConnAck(Box::new(ConnAck::new(resumes, ReasonCode::Success)));
+        encode(&answer, ProtocolVersion::V5, &mut bytes)?;
+        if resumes {
+            bytes.unsplit(self.queue.split());
+            self.subscriber = Some(client.clone());
+        }
+        Ok(client.lock().await.write_all(&bytes).await?)
+    }
 }
 
 async fn send(to: &Writer, packet: &Packet) -> Result<()> {
@@ -65,30 +116,27 @@ async fn send(to: &Writer, packet: &Packet) -> Result<()> {
     Ok(to.lock().await.write_all(&bytes).await?)
 }
 
-async fn serve(broker: Arc<Mutex<Lossy>>, stream: TcpStream) -> Result<()> {
+async fn serve(broker: Arc<Mutex<Fake>>, stream: TcpStream) -> Result<()> {
     let (mut reader, writer) = stream.into_split();
     let writer = Arc::new(Mutex::new(writer));
-    let (mut decoder, mut bytes) = (Decoder::new(1 << 20), BytesMut::new());
+    let (mut decoder, mut bytes) = (Decoder::new(2 << 20), BytesMut::new());
     while reader.read_buf(&mut bytes).await? > 0 {
         while let Some(packet) = decoder.decode(&mut bytes)? {
+            let mut broker = broker.lock().await;
             match packet {
-                Packet::Connect(_) => {
-                    send(&writer, &Packet::ConnAck(Box::new(ConnAck::new(false, ReasonCode::Success)))).await?;
-                }
+                Packet::Connect(connect) => broker.connect(!connect.clean_start, &writer).await?,
                 Packet::Subscribe(subscribe) => {
-                    broker.lock().await.subscriber = Some(writer.clone());
+                    broker.subscriber = Some(writer.clone());
                     let (packet_id, properties) = (subscribe.packet_id, AckProperties::default());
-                    let answer = SubAck { packet_id, properties, reasons: vec![ReasonCode::GrantedQos1] };
-                    send(&writer, &Packet::SubAck(answer)).await?;
+                    let qos = subscribe.subscriptions.first().context("no filter")?.options.qos;
+                    let reason = if qos == QoS::AtMostOnce { ReasonCode::Success } else { ReasonCode::GrantedQos1 };
+                    send(&writer, &Packet::SubAck(SubAck { packet_id, properties, reasons: vec![reason] })).await?;
                 }
                 Packet::Publish(message) => {
-                    let packet_id = message.packet_id.context("a message of QoS 0")?;
-                    send(&writer, &Packet::PubAck(Ack::success(packet_id))).await?;
-                    let mut broker = broker.lock().await;
-                    broker.messages += 1;
-                    if !broker.messages.is_multiple_of(100) {
-                        let subscriber = broker.subscriber.as_ref().context("no subscriber")?;
-                        send(subscriber, &Packet::Publish(message)).await?;
+                    let goes_on = broker.publish(message, &writer).await?;
+                    drop(broker);
+                    if !goes_on {
+                        return std::future::pending().await;
                     }
                 }
                 Packet::Disconnect(_) => return Ok(()),
@@ -99,23 +147,60 @@ async fn serve(broker: Arc<Mutex<Lossy>>, stream: TcpStream) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn an_acknowledged_message_that_does_not_arrive_is_a_failure() -> Result<()> {
+/// Counts and standard error of a run that has failed.
+#[derive(Debug)]
+struct Failed {
+    accepted: u64,
+    completed: u64,
+    lost: u64,
+    said: String,
+}
+
+/// Runs `covey bench` with one pair of clients against a broker with the fault. It must end with exit code 1.
+async fn against(fault: Fault, arguments: &str) -> Result<Failed> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let url = format!("mqtt://{}", listener.local_addr()?);
+    let line = format!("bench {arguments} --url mqtt://{} --clients 1 --output json", listener.local_addr()?);
     tokio::spawn(async move {
-        let broker = Arc::new(Mutex::new(Lossy::default()));
+        let broker = Arc::new(Mutex::new(Fake { fault, ..Fake::default() }));
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve(broker.clone(), stream));
         }
     });
-    let arguments = ["bench", "p2p", "--url", &url, "--clients", "1", "--rate", "500", "--duration", "2s"];
-    let output = run(&[&arguments[..], &["--output", "json"][..]].concat()).await?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && said.contains("LOST"), "{said}");
+    let output = run(&line.split(' ').collect::<Vec<_>>()).await?;
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{said}");
     let result: Value = serde_json::from_slice(&output.stdout)?;
     let number = |name: &str| result.get(name).and_then(Value::as_u64).context("no such number");
-    let (accepted, lost) = (number("accepted")?, number("lost")?);
-    assert!(lost > 0 && lost == accepted / 100 && number("completed")? == accepted - lost, "{result}");
+    Ok(Failed { accepted: number("accepted")?, completed: number("completed")?, lost: number("lost")?, said })
+}
+
+#[tokio::test]
+async fn an_acknowledged_message_that_does_not_arrive_is_a_failure() -> Result<()> {
+    let run = against(Fault::Loses, "p2p --rate 500 --duration 2s").await?;
+    assert!(run.said.contains("LOST") && run.lost > 0, "{run:?}");
+    assert!(run.lost == run.accepted / 100 && run.completed == run.accepted - run.lost, "{run:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_broker_that_stops_acknowledging_or_reading_is_a_failure() -> Result<()> {
+    let (mute, deaf) = tokio::try_join!(
+        against(Fault::Hangs, "p2p --duration 2s"),
+        against(Fault::Hangs, "p2p --duration 20s --qos 0 --size 1000000"),
+    )?;
+    assert!(mute.said.contains("did not acknowledge"), "{mute:?}");
+    assert!(deaf.said.contains("did not read"), "{deaf:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_subscriber_that_is_disconnected_is_a_failure_but_no_loss() -> Result<()> {
+    // All messages are sent before the subscriber is back, so that the queued ones arrive with CONNACK and none follows.
+    let (durable, transient) = tokio::try_join!(
+        against(Fault::Disconnects, "durable --rate 100 --duration 1050ms"),
+        against(Fault::Disconnects, "p2p --rate 500 --duration 2s"),
+    )?;
+    assert!(durable.lost == 0 && durable.completed == durable.accepted, "{durable:?}");
+    assert!(transient.lost == 0 && transient.said.contains("missing at disconnected subscribers"), "{transient:?}");
     Ok(())
 }
