@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 /// Addresses that are tracked. Further ones are not limited.
 const ADDRESSES: usize = 10_000;
+/// Most that an address owes to its empty bucket. That many guesses can be at an HTTP service of users before the first has failed.
+const DEBT: u32 = 32;
 /// Bits of an IPv6 address that one customer has: these addresses count as one.
 const NETWORK: u32 = 64;
 /// Log lines of one kind that strangers can cause.
@@ -94,8 +96,8 @@ impl Addresses {
         }
         let bucket = buckets.entry(source).or_insert_with(|| Bucket::full(self.rate, now));
         bucket.take(1, now);
-        // Several may be noted after one look. The address recovers within the burst all the same.
-        bucket.full_at = bucket.full_at.min(now + self.rate.burst);
+        // Several may be noted after one look, and the address waits for each of them.
+        bucket.full_at = bucket.full_at.min(now + self.rate.burst + bucket.time_for(DEBT));
     }
 }
 
@@ -184,9 +186,20 @@ mod tests {
         assert!(addresses.is_limited(one));
         assert!(!addresses.is_limited(other));
         assert!(addresses.is_limited("::ffff:10.0.0.1".parse().unwrap()));
-        addresses.note(one);
         tokio::time::advance(SECOND + Duration::from_millis(1)).await;
         assert!(!addresses.is_limited(one));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_that_were_under_way_together_are_paid_for_up_to_a_bound() {
+        for (beyond, seconds) in [(10, 10), (1000, DEBT)] {
+            let (addresses, address) = (Addresses::new(rate(1, 20)), "10.0.0.1".parse().unwrap());
+            (0..20 + beyond).for_each(|_| addresses.note(address));
+            tokio::time::advance(SECOND * seconds).await;
+            assert!(addresses.is_limited(address), "{beyond}");
+            tokio::time::advance(SECOND).await;
+            assert!(!addresses.is_limited(address), "{beyond}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -39,8 +39,9 @@ pub const RETURN: Duration = Duration::from_mins(1);
 const ROWS: usize = 256;
 /// Most bytes of an answer.
 const BYTES: usize = 256 * 1024;
-/// Stands for a value that is neither a text nor a whole number. It is no empty text, which stands for NULL.
-const UNREADABLE: &str = "?";
+/// Stands for a value that is neither a text nor a whole number. It differs from the empty text, which stands for NULL, and from
+/// every name and topic ([MQTT-1.5.4-2]). A password can equal it.
+pub const UNREADABLE: &str = "\0";
 
 /// Why there are no rows.
 #[derive(Debug, thiserror::Error)]

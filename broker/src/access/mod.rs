@@ -243,7 +243,10 @@ impl Access {
     }
 
     async fn follow_mount(self, shutdown: CancellationToken) {
-        while shutdown.run_until_cancelled(tokio::time::sleep(POLL)).await.is_some() {
+        // The first look is at once: the files were read before the disk was opened, which may have taken minutes.
+        let mut pause = Duration::ZERO;
+        while shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+            pause = POLL;
             let inner = self.inner.clone();
             let look = tokio::task::spawn_blocking(move || {
                 let mut loading = inner.loading.lock();

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::info;
 
 use super::observer::{Source, SourceResult};
+use super::refusals::log_refusal;
 use super::user_source::{Refused, SourceContext};
 
 /// Interval between probes while there is no answer.
@@ -69,6 +69,11 @@ impl Remote {
         Some(Turn { _place: place, _free: free })
     }
 
+    /// Waits until `count` questions may run, however many others wait. Logins have that many fewer until the permit is dropped.
+    pub(super) async fn reserve(&self, count: u32) -> Option<SemaphorePermit<'_>> {
+        self.free.acquire_many(count).await.ok()
+    }
+
     /// Waits until the next probe is due.
     pub(super) async fn until_probe(&self) {
         let begin = Instant::now();
@@ -88,7 +93,11 @@ impl Remote {
     /// Logs and counts a login that rests on an earlier answer, if the program does not answer now.
     pub(super) fn note_cached_login(&self, username: &str) {
         if self.is_down() {
-            info!(username, "login answered from the cache while its source is down");
+            log_refusal!(
+                username,
+                source = format_args!("{:?}", self.source),
+                "login answered from the cache while its source is down"
+            );
             self.count(SourceResult::Cached);
         }
     }

@@ -71,8 +71,9 @@ impl Http {
         if matches!(client.username, "" | "$all") {
             return Err(Refused::Unknown);
         }
+        // It may be a token for the next source.
         if client.password.len() > MAX_PASSWORD_BYTES {
-            return Err(Refused::Wrong);
+            return Err(Refused::Unknown);
         }
         // Bounds the requests for one address too.
         if self.context.passwords.is_limited(client.peer) {
@@ -89,7 +90,7 @@ impl Http {
             Verdict::Ignore => return Err(Refused::Unknown),
         }
         let grant = answer.grant(&client, self.superusers, self.groups.clone()).map_err(|problem| {
-            info!(username = client.username, problem, "the answer of the HTTP service of users cannot be used");
+            log_refusal!(client.username, problem = problem, "the answer of the HTTP service of users cannot be used");
             Refused::Unavailable
         })?;
         Principal::granted(client.username, &grant, &self.context.observer).ok_or(Refused::Unavailable)

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use covey_codec::QoS;
 use covey_contract::access::{Changes, Effect, Portion, Rule, User, entry_of_group};
-use covey_contract::config::Authentication;
+use covey_contract::config::{Authentication, Dialect, Http};
 use covey_contract::names::JWT_SECRET;
 use covey_contract::proto::AccessChanges;
 use covey_mqtt::connection::{AuthRequest, AuthStep};
@@ -131,6 +131,17 @@ async fn an_address_that_fails_too_often_learns_no_user_names() {
         assert_eq!(login(&access, Some(username), "guess").await.unwrap_err(), Failure::Busy, "{username}");
     }
     assert!(login(&access, None, &token(&json!({}))).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_token_that_is_too_long_for_a_password_passes_the_sources_before_its_issuer() {
+    let disk = Disk::new();
+    std::fs::write(disk.mount.path().join(JWT_SECRET), SECRET).unwrap();
+    let (url, credentials) = ("http://127.0.0.1:1/login".into(), disk.mount.path().into());
+    let http = Some(Http { url, credentials, superusers: false, dialect: Dialect::Emqx5, groups: vec![] });
+    let access = disk.open_sources(Authentication { jwt: Some(settings(&disk, None)), http, sql: None }).await;
+    let access = access.accepting(&[Credentials::Http, Credentials::Jwt]);
+    login(&access, Some("line-7"), &token(&json!({"more": "x".repeat(1024)}))).await.unwrap();
 }
 
 #[tokio::test]

@@ -17,6 +17,7 @@ mod rows;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_contract::access::{MAX_PASSWORD_BYTES, SharedUser};
 use covey_contract::config::{Credentials, Sql as Settings};
@@ -39,7 +40,9 @@ use super::user_source::{Client, Refused, SourceContext, UserSource};
 use super::users::{Principal, compile_rules};
 
 /// Clients that are read again at a time. Logins need the other connections.
-const RENEWALS: usize = 4;
+const RENEWALS: u32 = 4;
+/// Time after which connections are told of changed rules, while more clients are read again.
+const ANNOUNCE: Duration = Duration::from_secs(1);
 /// No user has an empty name, and rows for "$all" are for every client.
 const NO_USERS: [&str; 2] = ["", "$all"];
 
@@ -76,8 +79,9 @@ impl Sql {
         if NO_USERS.contains(&client.username) {
             return Err(Refused::Unknown);
         }
+        // It may be a token for the next source.
         if client.password.len() > MAX_PASSWORD_BYTES {
-            return Err(Refused::Wrong);
+            return Err(Refused::Unknown);
         }
         let (begin, key, passwords) = (Instant::now(), Key::of(&client), &self.context.passwords);
         let fresh = self.cache.lock().fresh(&key, self.settings.cache_ttl);
@@ -92,7 +96,7 @@ impl Sql {
         if passwords.is_limited(client.peer) {
             return Err(Refused::Limited);
         }
-        let found = self.find(&key).await?;
+        let found = self.find_for_login(&key).await?;
         let hashes: Vec<&Hash> = found.iter().filter_map(|found| found.hash.as_ref().ok()).collect();
         let work = self.work(&hashes);
         let compared = passwords.compare(&client, &hashes, &work).await;
@@ -105,13 +109,19 @@ impl Sql {
         }
         compared?;
         let hash = found.hash.as_ref().map_err(|_| Refused::Wrong)?;
+        let turn = self.remote.turn().await?;
         let ruled = self.rules(&key, found.is_superuser).await?;
+        drop(turn);
         let (grant, is_changed) = self.cache.lock().put(&key, hash.clone(), ruled, self.settings.cache_ttl);
         if is_changed {
             self.context.announce();
         }
         let Some(grant) = grant else {
-            warn!("no room for the rules of another user in the database, the client is refused");
+            log_refusal!(
+                client.username,
+                problem = "the cache is full",
+                "no room for the rules of a user in the database"
+            );
             return Err(Refused::Busy);
         };
         Principal::granted(client.username, &grant, &self.context.observer).ok_or(Refused::Unknown)
@@ -120,7 +130,7 @@ impl Sql {
     /// Makes the query and the work of a login with an unknown name: no user has an empty one.
     async fn refuse(&self, client: Client<'_>) {
         let nobody = Client { username: "", ..client };
-        if self.find(&Key::of(&nobody)).await.is_ok() {
+        if self.find_for_login(&Key::of(&nobody)).await.is_ok() {
             self.context.passwords.compare(&nobody, &[], &self.work(&[])).await.ok();
         }
     }
@@ -130,6 +140,21 @@ impl Sql {
         let mut work = self.work.lock();
         work.raise(&Work::of(hashes.iter().copied()));
         work.clone()
+    }
+
+    /// Waits for a turn, and reads the user of a client that has proved nothing yet.
+    async fn find_for_login(&self, client: &Key) -> Result<Option<Found>, Refused> {
+        let (_turn, passwords) = (self.remote.turn().await?, &self.context.passwords);
+        // Guesses that came at once have all passed the limit before the first of them failed.
+        if passwords.is_limited(client.peer) {
+            return Err(Refused::Limited);
+        }
+        let found = self.find(client).await;
+        // A stranger can choose a name for which the query fails. The caller counts only clear refusals.
+        if found.is_err() && !self.remote.is_down() {
+            passwords.note_failure(client.peer);
+        }
+        found
     }
 
     /// Reads the user of a client. `None` if there is none.
@@ -147,14 +172,13 @@ impl Sql {
         };
         let compiled = ruled.and_then(|user| compile_rules(&user).map(|rules| (SharedUser::from(user), rules)));
         compiled.map_err(|problem| {
-            info!(username = client.username, problem, "the rules of a user in the database cannot be used");
+            log_refusal!(client.username, problem = problem, "the rules of a user in the database cannot be used");
             Refused::Unavailable
         })
     }
 
-    /// Makes a query for a client, unless the database is known to be down.
+    /// Makes a query for a client. The caller has a turn.
     async fn ask(&self, query: &Query, client: &Key) -> Result<Table, Refused> {
-        let _turn = self.remote.turn().await?;
         let address = client.peer.to_string();
         let values = Values { username: &client.username, client_id: &client.client_id, address: &address };
         let answer = self.database.rows(query, values).await;
@@ -204,10 +228,19 @@ impl Sql {
     /// Reads the connected clients again whose time has come.
     async fn renew_due(&self) {
         let due = self.cache.lock().due();
-        let mut is_changed = false;
-        for clients in due.chunks(RENEWALS) {
+        if due.is_empty() {
+            return;
+        }
+        // For all of them: otherwise each query would wait behind the logins, and a flood of those would delay every revocation.
+        let _turns = self.remote.reserve(RENEWALS).await;
+        let (mut is_changed, mut announced) = (false, Instant::now());
+        for clients in due.chunks(RENEWALS as usize).take_while(|_| !self.remote.is_down()) {
             let changes = join_all(clients.iter().map(|client| self.renew(client))).await;
             is_changed |= changes.contains(&true);
+            if is_changed && announced.elapsed() >= ANNOUNCE {
+                self.context.announce();
+                (is_changed, announced) = (false, Instant::now());
+            }
         }
         if is_changed {
             self.context.announce();
@@ -265,6 +298,7 @@ impl UserSource for Sql {
             if NO_USERS.contains(&client.username) {
                 return Ok(None);
             }
+            let _turn = self.remote.turn().await?;
             Ok(self.read(&Key::of(&client)).await?.map(|(_, (user, _))| user))
         })
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use covey_contract::access::User;
 use covey_contract::access::hash_method::HashMethod;
 use covey_contract::address::Block;
-use covey_sql::Table;
+use covey_sql::{Table, UNREADABLE};
 use tracing::debug;
 
 use super::cache::Key;
@@ -44,6 +44,7 @@ pub(super) fn user(table: &Table, method: HashMethod, username: &str) -> Option<
     }
     let stored = get("password_hash").or_else(|| get("password"));
     let hash = match stored {
+        Some(UNREADABLE) => Err("is not a text: convert its column in the query of users".to_owned()),
         Some(stored) => method.hash(stored, get("salt").unwrap_or_default()).map(Hash::of),
         None => Err("is missing: the query of users returns no column password or password_hash".to_owned()),
     };
@@ -94,6 +95,9 @@ fn rule(
     // EMQX 5 leaves conditions to the query: what the row says beyond them may mean anything.
     if holds == Some(false) && !is_5 {
         return Ok(None);
+    }
+    if get("topic") == Some(UNREADABLE) {
+        return Err("has a topic that is not a text");
     }
     let is_decided =
         |column: &str| UNCONDITIONAL.iter().chain(&DECIDED).any(|known| column.eq_ignore_ascii_case(known));
@@ -165,6 +169,14 @@ mod tests {
         let found = user(&table("pass|is_superuser", &["x|0"]), salted, "ann").unwrap();
         assert!(found.hash.unwrap_err().contains("no column password") && !found.is_superuser);
         assert!(user(&table("password", &[""]), salted, "ann").unwrap().hash.is_err());
+    }
+
+    #[test]
+    fn a_value_that_is_not_a_text_is_neither_a_password_nor_a_topic() {
+        let found = user(&table("password", &[UNREADABLE]), HashMethod::Plain, "ann").unwrap();
+        assert!(found.hash.is_err());
+        let rows = table("permission|action|topic", &[&format!("deny|all|{UNREADABLE}"), "allow|all|#"]);
+        assert!(ruled(&rows, &ann()).unwrap_err().contains("not a text"));
     }
 
     #[test]

@@ -200,3 +200,25 @@ async fn a_superuser_may_do_everything_only_where_that_is_switched_on() -> Resul
     }
     Ok(())
 }
+
+/// The column `token` is not a text, and the query fails for a name that is not a number.
+#[tokio::test]
+async fn a_password_that_cannot_be_read_admits_no_client_and_a_query_that_fails_counts_as_a_guess() -> Result<()> {
+    let (folder, port) = (folder().await?, free_port()?);
+    let server = Server::create(Kind::PostgreSql, folder.path(), port).await?;
+    server.run(EMQX_5).await?;
+    server.run("create table device as select 7 as id, 'ffffffff-ffff-ffff-ffff-ffffffffffff'::uuid as token").await?;
+    let settings = ", driver: PostgreSQL, passwordHash: plain, \
+        userQuery: \"SELECT token AS password FROM device WHERE id = nullif(${username}, '')::int\", \
+        aclQuery: 'SELECT permission, action, topic FROM mqtt_acl WHERE username = ${username}'";
+    let file = manifest(&folder, port, "5s", settings)?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    for password in ["?", "\0"] {
+        assert_eq!(refusal(&local, &Options::new("c1", "7", password)).await?, ReasonCode::BadUserNameOrPassword);
+    }
+    let stranger = Options::new("c1", "no number", "x");
+    assert_eq!(refusal(&local, &stranger).await?, ReasonCode::ServerUnavailable);
+    let is_limited = async || (refusal(&local, &stranger).await.ok()? == ReasonCode::ServerBusy).then_some(());
+    wait::until("the address is limited", WITHIN, is_limited).await?;
+    local.stop().await
+}
