@@ -233,6 +233,12 @@ pub trait Session: Send + Sync + 'static {
         self.acknowledge_all(&[packet_id]);
     }
 
+    /// Removes subscriptions that the rules no longer allow. Unlike after [`unsubscribe`](Self::unsubscribe), the client does not keep
+    /// the unacknowledged messages of shared subscriptions.
+    fn revoke(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
+        self.unsubscribe(filters)
+    }
+
     /// Completes a delivery that the client may not receive any more. A message of a shared subscription goes to another member
     /// when this one has left.
     fn withhold(&self, packet_id: PacketId);

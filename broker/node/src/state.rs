@@ -216,10 +216,13 @@ impl StateMachine for MetaMachine {
 
 /// Difference in milliseconds between the time of an entry and the clock of a node that applies it which counts as none.
 const COMMIT_TIME: u64 = 100;
+/// Most milliseconds by which an entry advances the time of the retained group. A leader commits the time more often.
+const MAX_ADVANCE: u64 = 45_000;
 
-/// Returns group time now from that of a moment (milliseconds) and the boot-time clock then.
-fn estimate((time, since): (u64, Duration)) -> u64 {
-    time + u64::try_from(clock::now().saturating_sub(since).as_millis()).unwrap_or(u64::MAX)
+/// Returns group time now from that of a moment (milliseconds) and the boot-time clock then; `None` while it stands still.
+fn estimate((time, since): (u64, Option<Duration>)) -> u64 {
+    let passed = since.map(|since| clock::now().saturating_sub(since)).unwrap_or_default();
+    time + u64::try_from(passed.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// State of the retained group.
@@ -229,13 +232,13 @@ pub(super) struct RetainedReplica {
     pub state: RwLock<retained::RetainedState>,
     /// Most bytes of retained messages by the configuration of this node, for the entries that it proposes.
     pub limit: u64,
-    /// Group time (milliseconds) at a time of the boot-time clock.
-    clock: Mutex<(u64, Duration)>,
+    /// Group time (milliseconds), and the boot-time clock since which it runs; `None` while it stands still.
+    clock: Mutex<(u64, Option<Duration>)>,
 }
 
 impl RetainedReplica {
     pub(super) fn new(limit: u64) -> Arc<Self> {
-        let clock = Mutex::new((0, clock::now()));
+        let clock = Mutex::new((0, None));
         Arc::new(Self { state: RwLock::new(retained::RetainedState::new(limit)), limit, clock })
     }
 
@@ -244,14 +247,23 @@ impl RetainedReplica {
         estimate(*self.clock.lock())
     }
 
+    /// Returns the time for an entry of this node. Its clock may be far ahead, if it has missed entries that set the others back.
+    pub(super) fn time_for_entry(&self) -> u64 {
+        self.time().min(self.state.read().time() + MAX_ADVANCE)
+    }
+
     /// Sets the clock to the time of an entry that was just applied, also back: a node that has restarted is behind, and its
     /// messages must not expire early. So expiry may be late by the time that passed without entries.
-    fn follow(&self, time: u64) {
+    ///
+    /// An entry that another node has under way meanwhile still has the later time. To keep that difference small, the clock runs
+    /// only while a message can expire, and the leader then commits the time regularly.
+    fn follow(&self, time: u64, can_expire: bool) {
         let mut clock = self.clock.lock();
         let expected = estimate(*clock);
         // Within the time that a commit takes the clock runs on, or it would stand still under load.
-        if time > expected || time + COMMIT_TIME < expected {
-            *clock = (time, clock::now());
+        let runs_on = can_expire && clock.1.is_some() && time <= expected && expected <= time + COMMIT_TIME;
+        if !runs_on {
+            *clock = (time, can_expire.then(clock::now));
         }
     }
 }
@@ -263,11 +275,9 @@ pub(super) struct RetainedMachine(pub Arc<RetainedReplica>);
 impl StateMachine for RetainedMachine {
     fn apply(&mut self, index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
         let entry = retained::Entry::decode(command).map_err(unreadable)?;
-        let (outcomes, time) = {
-            let mut state = self.0.state.write();
-            (state.apply(index, entry, &mut RowsAdapter(rows)), state.time())
-        };
-        self.0.follow(time);
+        let mut state = self.0.state.write();
+        let outcomes = state.apply(index, entry, &mut RowsAdapter(rows));
+        self.0.follow(state.time(), state.can_expire());
         Ok(covey_core::encode(&outcomes).into())
     }
 
@@ -279,7 +289,7 @@ impl StateMachine for RetainedMachine {
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         let state = restore(rows, |rows| retained::RetainedState::restore(self.0.limit, rows))?;
-        self.0.follow(state.time());
+        self.0.follow(state.time(), state.can_expire());
         *self.0.state.write() = state;
         Ok(())
     }
@@ -307,12 +317,45 @@ mod tests {
     #[test]
     fn group_time_follows_the_entries_and_runs_on_between_them() {
         let replica = RetainedReplica::new(0);
-        replica.follow(5000);
+        replica.follow(5000, true);
         assert!((5000..6000).contains(&replica.time()));
-        replica.follow(4950);
+        replica.follow(4950, true);
         assert!(replica.time() >= 5000, "the entry was under way");
-        replica.follow(1000);
+        replica.follow(1000, true);
         assert!((1000..2000).contains(&replica.time()));
+    }
+
+    #[test]
+    fn a_node_whose_clock_is_an_hour_ahead_does_not_let_messages_expire_an_hour_early() {
+        let replica = RetainedReplica::new(0);
+        replica.follow(3_600_000, true);
+        assert_eq!(replica.time_for_entry(), MAX_ADVANCE);
+    }
+
+    #[test]
+    fn group_time_runs_only_while_a_message_can_expire() {
+        let replica = RetainedReplica::new(1 << 20);
+        let (node, epoch, topic) = (NodeId::new(1), covey_types::NodeEpoch::new(1), "a");
+        for (number, expiry) in [(1, None), (2, Some(3600)), (3, None)] {
+            let (qos, body) = (covey_codec::QoS::AtLeastOnce, Bytes::from_static(b"body"));
+            let write = retained::Write {
+                node,
+                epoch,
+                number,
+                topic: topic.into(),
+                qos,
+                expiry,
+                empty: false,
+                once: None,
+                body,
+            };
+            let time = replica.time();
+            let entry =
+                retained::Entry { time, limit: None, recovered: false, bounds_expiry: true, writes: vec![write] };
+            RetainedMachine(replica.clone()).apply(number, &entry.encode(), &mut Rows::new()).unwrap();
+            std::thread::sleep(Duration::from_millis(5));
+            assert_eq!(replica.time() > time, expiry.is_some(), "after write {number}");
+        }
     }
 
     #[test]

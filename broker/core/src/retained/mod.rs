@@ -406,6 +406,11 @@ impl RetainedState {
         self.expiring.first().is_some_and(|(due, _)| *due <= now)
     }
 
+    /// Returns whether a message has an expiry.
+    pub fn can_expire(&self) -> bool {
+        !self.expiring.is_empty()
+    }
+
     /// Returns group time of the last entry, in milliseconds.
     pub fn time(&self) -> u64 {
         self.time

@@ -96,7 +96,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.filters.remove(filter);
             self.context.observer.subscription_revoked();
         }
-        let done = self.session.unsubscribe(revoked);
+        let done = self.session.revoke(revoked);
         self.replies.push(Order::Subscription, 0, done.map(|_| Reply::Revoked));
     }
 }

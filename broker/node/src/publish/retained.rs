@@ -32,6 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Time between two looks for expired messages.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Milliseconds without an entry from which such a look commits the time, if a message can expire.
+const TIME_STEP: u64 = 10_000;
 
 /// Resolves to the log index and the outcome of a write.
 type Stored = oneshot::Receiver<(u64, Outcome)>;
@@ -246,7 +248,7 @@ impl RetainedMessages {
                         waiting.push(job);
                     }
                     _ = tick.tick() => {
-                        self.remove_expired(&jobs).await;
+                        self.commit_time(&jobs).await;
                         continue;
                     }
                 }
@@ -268,14 +270,10 @@ impl RetainedMessages {
         batch
     }
 
-    /// Lets group time pass while messages have expired: an entry without writes removes some of them. Ends when there are
+    /// Commits the group time if that is due, in entries without writes. Each removes some expired messages. Ends when there are
     /// writes, which do the same.
-    async fn remove_expired(&self, jobs: &mpsc::UnboundedReceiver<Job>) {
-        while self.raft.leadership(GroupId::RETAINED).borrow().ours && jobs.is_empty() {
-            let time = self.replica.time();
-            if !self.replica.state.read().has_expired(time) {
-                return;
-            }
+    async fn commit_time(&self, jobs: &mpsc::UnboundedReceiver<Job>) {
+        while self.raft.leadership(GroupId::RETAINED).borrow().ours && jobs.is_empty() && self.is_time_due() {
             let proposed = self.raft.propose_at_leader(GroupId::RETAINED, self.entry(Vec::new()));
             let committed = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await;
             if !matches!(committed, Ok(Ok(_))) {
@@ -284,15 +282,29 @@ impl RetainedMessages {
         }
     }
 
+    /// Returns whether messages have expired, or a restart would set the time back by much.
+    fn is_time_due(&self) -> bool {
+        let (time, state) = (self.replica.time(), self.replica.state.read());
+        state.has_expired(time) || time >= state.time() + TIME_STEP
+    }
+
     /// Returns whether all members read exactly-once keys. A stored key proves it before their reports do, which matters after a
     /// restart: pending wills are published at once.
     fn may_write_keys(&self) -> bool {
         self.format_level.is_at_least(FormatLevel::RETAINED_KEYS) || self.replica.state.read().has_keys()
     }
 
+    /// Returns the limit of bytes for an entry. Above a limit that was lowered, writes without a new topic may use what is stored, so
+    /// that a message can be replaced by one that is no larger.
+    fn limit_for(&self, writes: &[Write]) -> u64 {
+        let (limit, state) = (self.replica.limit, self.replica.state.read());
+        let is_known = |write: &Write| write.empty || state.index_of(&write.topic).is_some();
+        if state.bytes() > limit && writes.iter().all(is_known) { state.bytes() } else { limit }
+    }
+
     /// Encodes an entry with the present group time and the limit of this node.
     fn entry(&self, writes: Vec<Write>) -> Bytes {
-        let (time, limit) = (self.replica.time(), Some(self.replica.limit));
+        let (time, limit) = (self.replica.time_for_entry(), Some(self.limit_for(&writes)));
         let bounds_expiry = self.format_level.is_at_least(FormatLevel::BOUNDED_EXPIRY);
         Entry { time, limit, recovered: false, bounds_expiry, writes }.encode()
     }

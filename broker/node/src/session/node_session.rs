@@ -232,6 +232,12 @@ impl Session for NodeSession {
         })
     }
 
+    fn revoke(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
+        let (session, unsubscribed) = (self.clone(), self.unsubscribe(filters.clone()));
+        unsubscribed
+            .inspect(move |_| filters.iter().for_each(|share| session.context.close_left(&session.local, share)))
+    }
+
     fn acknowledge_all(&self, packet_ids: &[PacketId]) {
         let local = &self.local;
         let shared: Vec<_> = {
@@ -240,6 +246,10 @@ impl Session for NodeSession {
         };
         for message in &shared {
             self.context.acknowledge_shared(local, message);
+        }
+        // After all acknowledgements: the leader would hand out again what it has not seen acknowledged.
+        for message in &shared {
+            self.context.close_left_if_done(local, &message.share);
         }
         // Shares have packet ids of their own, which are unknown here.
         let mut state = local.state.lock();
@@ -267,8 +277,9 @@ impl Session for NodeSession {
     fn withhold(&self, packet_id: PacketId) {
         // The leader of a share learns nothing: the message stays with this member until it has left.
         let shared = self.local.shares.lock().acknowledge(packet_id);
-        if shared.is_none() {
-            self.acknowledge(packet_id);
+        match shared {
+            Some(message) => self.context.close_left_if_done(&self.local, &message.share),
+            None => self.acknowledge(packet_id),
         }
     }
 

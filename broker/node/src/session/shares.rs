@@ -44,13 +44,16 @@ pub(super) struct Shares {
     receive_maximum: u16,
     /// Texts of the shared subscriptions.
     joined: BTreeSet<Box<str>>,
+    /// Shares that the client has left, and whose messages it may still work on. Their leaders hand those to no other member.
+    /// The value is true once the leader has answered, and so hands out no more.
+    left: BTreeMap<Box<str>, bool>,
     /// Messages that the client has not acknowledged.
     unacknowledged: BTreeMap<PacketId, SharedMessage>,
     /// Number from which the next packet id is derived.
     next: u64,
     /// Set at the end of the connection. A request may still join or leave a share, but no messages are taken.
     is_closed: bool,
-    /// Bytes of the copies of texts, for joined shares and for unacknowledged messages. A text can have 65,535 bytes.
+    /// Bytes of the copies of texts, for joined and left shares and for unacknowledged messages. A text can have 65,535 bytes.
     text_bytes: usize,
     /// Counts them.
     records: Records,
@@ -60,7 +63,7 @@ pub(super) struct Shares {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SharedMessage {
     /// Text of the shared subscription.
-    share: Box<str>,
+    pub(super) share: Box<str>,
     /// Number of the share.
     number: ShareId,
     /// Sequence number in its inbox.
@@ -72,26 +75,32 @@ impl Shares {
     pub(super) fn new(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch, records: Records) -> Self {
         // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
         let next = owner.get().wrapping_mul(PACKET_STEP);
-        let (joined, unacknowledged) = Default::default();
+        let (joined, left, unacknowledged) = Default::default();
         let mut shares =
-            Self { receive_maximum, joined, unacknowledged, next, is_closed: false, text_bytes: 0, records };
+            Self { receive_maximum, joined, left, unacknowledged, next, is_closed: false, text_bytes: 0, records };
         filters.iter().filter(|filter| is_shared(filter)).for_each(|share| shares.join(share));
         shares
     }
 
     fn join(&mut self, share: &str) {
+        self.forget_left(share);
         if self.joined.insert(share.into()) {
             self.set_text_bytes(self.text_bytes + TEXT_COPIES * share.len());
         }
     }
 
-    /// Returns whether the share was joined.
+    /// Notes a joined share as left. Returns whether it was joined.
     fn leave(&mut self, share: &str) -> bool {
-        let was_joined = self.joined.remove(share);
-        if was_joined {
+        self.joined.take(share).is_some_and(|share| self.left.insert(share, false).is_none())
+    }
+
+    /// Forgets a share that was left. Returns whether there was one.
+    fn forget_left(&mut self, share: &str) -> bool {
+        let was_left = self.left.remove(share).is_some();
+        if was_left {
             self.set_text_bytes(self.text_bytes - TEXT_COPIES * share.len());
         }
-        was_joined
+        was_left
     }
 
     fn set_text_bytes(&mut self, bytes: usize) {
@@ -166,12 +175,15 @@ impl SessionContext {
 
     /// Ends the connection's part in all shares. A durable session stays a member.
     pub(super) fn close_shares(&self, local: &LocalSession) {
-        let joined = {
+        let (joined, left) = {
             let mut shares = local.shares.lock();
             shares.is_closed = true;
             // They stay noted for an UNSUBSCRIBE that is still running.
-            shares.joined.clone()
+            (shares.joined.clone(), shares.left.clone())
         };
+        for share in left.keys() {
+            self.close_left(local, share);
+        }
         for share in joined {
             let shard = self.shard_client_of(&share);
             shard.close_member(&share, &local.client, local.owner);
@@ -180,6 +192,34 @@ impl SessionContext {
                 drop(shard.call(Operation::Leave { share, client: local.client.clone(), owner: local.owner }));
             }
         }
+    }
+
+    /// Ends the connection's part in a share, if the client has left it. Its unacknowledged messages go to other members.
+    pub(super) fn close_left(&self, local: &LocalSession, share: &str) {
+        let mut shares = local.shares.lock();
+        if shares.forget_left(share) {
+            self.shard_client_of(share).close_member(share, &local.client, local.owner);
+        }
+    }
+
+    /// Does the same only if the leader has answered, and the client has no unacknowledged message of the share.
+    pub(super) fn close_left_if_done(&self, local: &LocalSession, share: &str) {
+        let is_done = {
+            let shares = local.shares.lock();
+            shares.left.get(share) == Some(&true)
+                && shares.unacknowledged.values().all(|message| *message.share != *share)
+        };
+        if is_done {
+            self.close_left(local, share);
+        }
+    }
+
+    /// Notes that the leader of a share that was left hands out no more messages to the connection.
+    fn confirm_left(&self, local: &LocalSession, share: &str) {
+        if let Some(is_answered) = local.shares.lock().left.get_mut(share) {
+            *is_answered = true;
+        }
+        self.close_left_if_done(local, share);
     }
 
     /// Tells the shard of a share that the client has acknowledged a message.
@@ -227,6 +267,7 @@ impl NodeSession {
         let code = granted(joined, 1).await.first().copied().unwrap_or(ReasonCode::UnspecifiedError);
         if code == ReasonCode::QuotaExceeded {
             local.shares.lock().leave(&share);
+            self.context.confirm_left(local, &share);
         }
         code
     }
@@ -244,11 +285,11 @@ impl NodeSession {
             if !local.shares.lock().leave(filter) {
                 return false;
             }
-            shard.close_member(filter, &local.client, local.owner);
             let (share, client, owner) = (filter.clone(), local.client.clone(), local.owner);
             if shard.call(Operation::Leave { share, client, owner }).await.is_err() {
                 return std::future::pending().await;
             }
+            self.context.confirm_left(local, filter);
             true
         });
         let left = join_all(leaves).await;
@@ -308,7 +349,7 @@ mod tests {
         let copies = || backlog.node().used().div_ceil(share.len());
         assert_eq!(copies(), TEXT_COPIES);
         shares.take(&SharedDelivery { share: share.clone(), ..messages(10) }).unwrap();
-        assert!(shares.leave(&share) && !shares.leave(&share));
+        assert!(shares.leave(&share) && !shares.leave(&share) && shares.forget_left(&share));
         assert_eq!(copies(), 10);
         for packet in shares.unacknowledged.keys().copied().collect::<Vec<_>>() {
             shares.acknowledge(packet);

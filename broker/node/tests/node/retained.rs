@@ -145,6 +145,22 @@ async fn a_retained_message_expires_without_further_writes() {
     assert!(more.is_err(), "{more:?}");
 }
 
+/// The leader commits the time of the group every 30 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_does_not_give_a_retained_message_its_whole_expiry_again() {
+    let mut cluster = TestCluster::formed(1).await;
+    let mut retained = Message { retain: true, ..message("state", "on") };
+    retained.properties.message_expiry_interval = Some(1000);
+    cluster.connect(0, "publisher", 0).await.session.publish(retained, None).await;
+    tokio::time::sleep(Duration::from_secs(32)).await;
+    cluster.stop(0).await;
+    cluster.start(0).await;
+    let mut subscriber = cluster.admit(0, request("subscriber", 0)).await;
+    subscriber.session.subscribe(vec![filter("state")]).await;
+    let left = delivery(&mut subscriber).await.message.properties.message_expiry_interval;
+    assert!(left.is_some_and(|left| left < 990), "{left:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retained_messages_are_sent_as_the_subscription_asks_for_them_3_3_1_9() {
     let cluster = TestCluster::formed(1).await;
@@ -237,6 +253,19 @@ async fn a_node_with_a_lower_limit_keeps_the_same_retained_messages() {
     let state = Message { retain: true, ..message("state", "on") };
     assert_eq!(Client::new("device", &[0]).publish(&cluster, state, 1).await, Published::NoMatchingSubscribers);
     until("every node has the message", || (0..3).all(|ordinal| cluster.node(ordinal).retained_size().0 == 1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn above_a_lowered_limit_a_retained_message_can_be_replaced_by_one_that_is_no_larger() {
+    let mut cluster = TestCluster::formed(1).await;
+    let state = |payload| Message { retain: true, ..message("state", payload) };
+    cluster.connect(0, "device", 0).await.session.publish(state("online"), None).await;
+    cluster.stop(0).await;
+    cluster.reconfigure(|config| config.mqtt.max_retained_bytes = 1);
+    cluster.start(0).await;
+    let device = cluster.admitted(0, "device").await.session;
+    assert_eq!(device.publish(state("closed"), None).await, Published::NoMatchingSubscribers);
+    assert_ne!(device.publish(state("larger than before"), None).await, Published::NoMatchingSubscribers);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use covey_codec::{PacketId, QoS, ReasonCode};
 use covey_mqtt::session::{Connected, Ended, Event, Message, Published, Session, Subscription};
+use futures::FutureExt as _;
 
 use crate::test_cluster::{TestCluster, delivery, filter, message, receive, until};
 
@@ -96,6 +97,70 @@ async fn what_a_member_leaves_behind_goes_to_another_one() {
         assert_eq!((payload, dup), (number.to_string(), number < 10), "{number}");
         second.session.acknowledge(packet);
     }
+}
+
+/// Returns a member that has the messages 0 and 1 unacknowledged, another member, and a publisher.
+async fn two_members(cluster: &TestCluster, expiry: u64) -> [Connected<impl Session + use<>>; 3] {
+    let (first, second) = (cluster.connect(0, "first", expiry).await, cluster.connect(0, "second", 600).await);
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    first.session.subscribe(vec![filter(SHARE)]).await;
+    publish(&publisher.session, 0..2).await;
+    until("both messages are delivered", || first.events.len() == 2).await;
+    second.session.subscribe(vec![filter(SHARE)]).await;
+    [first, second, publisher]
+}
+
+/// A worker that stops in order: it unsubscribes, finishes its jobs, acknowledges them and disconnects.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_unsubscribes_keeps_its_messages_until_it_acknowledges_them_or_disconnects() {
+    let cluster = TestCluster::formed(1).await;
+    let [mut first, mut second, publisher] = two_members(&cluster, 600).await;
+    first.session.unsubscribe(vec![filter(SHARE).filter]).await;
+    publish(&publisher.session, 2..5).await;
+    for number in 2..5 {
+        assert_eq!(receive(&mut second).await.0, number.to_string());
+    }
+    for _ in 0..2 {
+        publisher.session.publish(Message { qos: QoS::AtMostOnce, ..message("jobs/a", "QoS 0") }, None).await;
+        assert_eq!(delivery(&mut second).await.message.qos, QoS::AtMostOnce);
+    }
+    let (_, packet) = receive(&mut first).await;
+    first.session.acknowledge(packet);
+    first.session.end(BROKEN);
+    assert_eq!(receive(&mut second).await.0, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_subscribes_again_before_it_has_acknowledged_takes_part_again() {
+    let cluster = TestCluster::formed(1).await;
+    let [mut first, mut second, publisher] = two_members(&cluster, 600).await;
+    first.session.unsubscribe(vec![filter(SHARE).filter]).await;
+    publish(&publisher.session, 2..3).await;
+    assert_eq!(receive(&mut second).await.0, "2");
+    first.session.subscribe(vec![filter(SHARE)]).await;
+    for _ in 0..2 {
+        let (_, packet) = receive(&mut first).await;
+        first.session.acknowledge(packet);
+    }
+    publish(&publisher.session, 3..7).await;
+    receive(&mut first).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transient_member_whose_connection_ends_before_its_unsuback_loses_its_messages() {
+    let cluster = TestCluster::formed(1).await;
+    let [first, mut second, _] = two_members(&cluster, 0).await;
+    assert_eq!(first.session.unsubscribe(vec![filter(SHARE).filter]).now_or_never(), None);
+    first.session.end(BROKEN);
+    assert_eq!(receive(&mut second).await.0, "0");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_whose_subscription_is_revoked_loses_its_messages_at_once() {
+    let cluster = TestCluster::formed(1).await;
+    let [first, mut second, _] = two_members(&cluster, 600).await;
+    first.session.revoke(vec![filter(SHARE).filter]).await;
+    assert_eq!(receive(&mut second).await.0, "0");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

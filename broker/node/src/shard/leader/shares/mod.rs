@@ -236,12 +236,12 @@ impl Shares {
     /// connected.
     pub(super) fn next_taker(&mut self, id: ShareId, share: &Share) -> Option<(LinkId, Arc<str>, OwnerEpoch, Options)> {
         let handout = self.handouts.get_mut(&id)?;
-        let client = match handout.next_with_room() {
+        let client = match handout.next_with_room(share) {
             Some(client) => {
                 handout.turn.rotate_left(1);
                 client
             }
-            None => handout.takers.keys().next()?.clone(),
+            None => handout.takers.keys().find(|client| share.members.contains_key(&***client))?.clone(),
         };
         let taker = handout.takers.get(&client)?;
         Some((taker.link, client.clone(), taker.owner, share.members.get(&*client)?.options))
@@ -361,11 +361,12 @@ impl Handout {
         }
     }
 
-    /// Returns the member whose turn it is; removes those without room from the turn.
-    fn next_with_room(&mut self) -> Option<Arc<str>> {
+    /// Returns the member whose turn it is. Removes from the turn those without room, and those that have left the share. These keep
+    /// their messages until their node closes them.
+    fn next_with_room(&mut self, share: &Share) -> Option<Arc<str>> {
         while let Some((client, ticket)) = self.turn.front() {
             if let Some(taker) = self.takers.get_mut(client).filter(|taker| taker.ticket == Some(*ticket)) {
-                if taker.has_room() {
+                if taker.has_room() && share.members.contains_key(&**client) {
                     return Some(client.clone());
                 }
                 taker.ticket = None;
@@ -407,14 +408,11 @@ impl Handout {
         let (mut skipped, mut failed) = (Vec::new(), Vec::new());
         let mut deliveries: BTreeMap<Arc<str>, Vec<Item>> = BTreeMap::new();
         while !handed.is_at_limit(id)
-            && let Some(client) = self.next_with_room()
+            && let Some(client) = self.next_with_room(share)
+            && let Some(options) = share.members.get(&*client).map(|member| member.options)
             && let Some(link) = self.takers.get(&client).map(|taker| taker.link)
             && let Some((sequence, slot, dup)) = self.next_message(&share.inbox)
         {
-            let Some(options) = share.members.get(&*client).map(|member| member.options) else {
-                self.remove(&client);
-                continue;
-            };
             // The link has no room, or the body's row is not readable yet. Members behind other links go on.
             let found = if failed.contains(&link) { Err(()) } else { read(link, sequence, &slot, dup) };
             let Ok(found) = found else {
