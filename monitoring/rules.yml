@@ -6,6 +6,7 @@ groups:
     expr: >-
       max by (namespace, mqtt_cluster) (mqtt_operator_cluster_replicas_ready) == 0
       and max by (namespace, mqtt_cluster) (mqtt_operator_cluster_replicas_desired) > 0
+      or max by (namespace, mqtt_cluster) (mqtt_broker_ready) == 0
     for: 1m
     labels:
       kubernetes_operator_part_of: covey

@@ -41,3 +41,18 @@ tests:
         description: '0 brokers are ready; at least 1 must be. No client can connect.'
         runbook_url: 'https://github.com/covey-io/covey/blob/main/docs/runbook/MqttClusterOffline.md'
         dashboard_url: '/d/covey-cluster-overview?var-namespace=iot&var-cluster=prod'
+# The operator's count is stale. One broker stops being ready at 1m, and the other at 3m.
+- interval: 30s
+  input_series:
+  - {series: 'mqtt_operator_cluster_replicas_desired{namespace="iot",mqtt_cluster="prod",pod="covey-operator-0",job="mqtt-operator"}', values: '3x20'}
+  - {series: 'mqtt_operator_cluster_replicas_ready{namespace="iot",mqtt_cluster="prod",pod="covey-operator-0",job="mqtt-operator"}', values: '3x20'}
+  - {series: 'mqtt_broker_ready{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '1 1 0x18'}
+  - {series: 'mqtt_broker_ready{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '1x5 0x14'}
+  promql_expr_test:
+  - expr: count(ALERTS{alertname="MqttClusterOffline",alertstate="firing"})
+    eval_time: 3m30s
+    exp_samples: []
+  - expr: count(ALERTS{alertname="MqttClusterOffline",alertstate="firing"})
+    eval_time: 4m
+    exp_samples:
+    - {labels: '{}', value: 1}

@@ -14,12 +14,14 @@ alerts:
   expr: >-
     max by (namespace, mqtt_cluster) (mqtt_operator_cluster_replicas_ready) == 0
     and max by (namespace, mqtt_cluster) (mqtt_operator_cluster_replicas_desired) > 0
+    or max by (namespace, mqtt_cluster) (mqtt_broker_ready) == 0
   builtin: cluster_offline
   summary: No broker of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} is ready
   description: '{{ $value }} brokers are ready; at least 1 must be. No client can connect.'
   meaning: >-
     Every broker is down, cannot start, or runs and is not ready (not joined, no majority, no access rules). What was
-    acknowledged is on the disks and is delivered after the brokers return.
+    acknowledged is on the disks and is delivered after the brokers return. While the operator is down, or cannot read the
+    cluster's objects, only Prometheus raises this alert, and only if a broker runs.
   steps:
   - kubectl -n NAMESPACE describe mqc CLUSTER; the message of Ready, and below status.nodes the checks that each node fails
   - kubectl -n NAMESPACE get pods -l covey.io/cluster=CLUSTER -o wide
@@ -388,7 +390,7 @@ alerts:
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'full queue missed messages'; a session that missed some has connected again, and the line names its client id
   - start the consumer; if it is too slow, add clients with the same shared subscription (`$share/<name>/<filter>`)
   - a session that is not needed any more ends when a client connects once as its user, with its client id and CleanStart 1
-  - raise sessions.maxQueuedMessages or sessions.maxQueuedBytes if the backlog is legitimate; this rolls the pods, and a session gets the new limit at its next CONNECT
+  - raise sessions.maxQueuedMessages or sessions.maxQueuedBytes if the backlog is legitimate; this rolls the pods, and a session gets the new limit at its next CONNECT, a shared subscription at the next SUBSCRIBE of a member
   - raise resources.limits.memory if the log says `the queues of this node are near their memory limit`
   avoid: Do not restart brokers; queues survive, and nothing is gained.
   clients: >-
