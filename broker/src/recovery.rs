@@ -141,6 +141,7 @@ pub async fn survey(config: &Config, name: &str) -> Result<Survey, Error> {
         process: None,
         started: None,
         log: None,
+        lease_millis: None,
     };
     let tls = Tls::load(&config.paths.peer_tls, &config.cluster.uid)?;
     let greeting = hello.clone();

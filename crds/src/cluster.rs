@@ -114,7 +114,7 @@ pub struct MqttClusterSpec {
         {"rule": "self == oldSelf", "message": "shards cannot change after creation: create another cluster"}
     ])))]
     pub shards: u16,
-    /// When a node that has lost contact with the majority stops serving clients. A change rolls the pods.
+    /// When a node that has lost contact with the majority stops serving clients. A change of closeClientsAfter rolls the pods.
     pub fence: Fence,
     /// The volume of each node.
     pub storage: Storage,
@@ -289,7 +289,7 @@ pub enum QueueFullPolicy {
      "message": "fence.closeClientsAfter must be between 1s and 10m: with less, every short outage closes all clients; with more, wills and takeovers are delayed"},
 ])))]
 pub struct Fence {
-    /// Time that a node may serve clients after its last contact with the majority, 3s to 60s; default 3s.
+    /// Time that a node may serve clients after its last contact with the majority, 3s to 60s; default 3s. Cannot change once the cluster is formed.
     pub lease: Time,
     /// Time from the end of the lease until the node closes its client connections, 1s to 10m; default 5s.
     pub close_clients_after: Time,

@@ -310,7 +310,7 @@ fn open_log(
             created(disk.empty()?, &log_dir, options)?
         }
     };
-    Ok((Identity::new(disk, log.clone(), ordinal), log))
+    Ok((Identity::new(disk, log.clone(), ordinal, config.fence.lease), log))
 }
 
 /// Creates the log of a node with an empty disk, then its marker.

@@ -366,7 +366,11 @@ async fn transitions_are_held(client: &kube::Client) {
     };
     let error = patch(json!({"shards": 16})).await.unwrap_err();
     assert!(error.contains("shards cannot change after creation"), "{error}");
+    patch(json!({"fence": {"lease": "10s"}})).await.unwrap();
     storage_can_change_until_the_cluster_is_formed(&clusters).await;
+    let error = patch(json!({"fence": {"lease": "20s"}})).await.unwrap_err();
+    assert!(error.contains("fence.lease cannot change once the cluster is formed"), "{error}");
+    patch(json!({"fence": {"closeClientsAfter": "20s"}})).await.unwrap();
     let users = api(client, "MqttUser");
     let rename = Patch::Merge(json!({"spec": {"username": "other"}}));
     let error = users.patch("good", &PatchParams::default(), &rename).await.unwrap_err().to_string();

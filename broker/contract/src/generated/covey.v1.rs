@@ -1332,6 +1332,9 @@ pub struct HelloRequest {
     /// End of the log now.
     #[prost(message, optional, tag = "7")]
     pub log: ::core::option::Option<LogPosition>,
+    /// The caller's `fence.lease` in milliseconds. Absent from `covey recover`, and from versions that do not compare it.
+    #[prost(uint64, optional, tag = "8")]
+    pub lease_millis: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HelloReply {

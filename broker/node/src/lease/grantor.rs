@@ -271,7 +271,7 @@ impl Grantor {
             |from: NodeId, to: NodeId| term.nodes.get(&from).and_then(|count| count.unreached.get(&to)).copied();
         self.leased_nodes(term).into_iter().filter(|other| *other != node).any(|other| {
             let cut = [since(node, other), since(other, node)].into_iter().flatten().min();
-            let lost = cut.is_some_and(|cut| now > cut + self.lease) && term.yields_to(node, other);
+            let lost = cut.is_some_and(|cut| now > cut + self.lease) && term.yields_to(node, other, self.raft.node());
             if lost {
                 info!(%node, %other, "lease refused: the two do not reach each other");
             }
@@ -331,10 +331,11 @@ impl Term {
     }
 
     /// Returns whether `node` is the one to refuse of two that do not hear each other: it has fewer links that work both ways, or as
-    /// many and the higher id.
-    fn yields_to(&self, node: NodeId, other: NodeId) -> bool {
+    /// many and the higher id. With as many links the `leader` never yields: the other node may be unable to follow meta.
+    fn yields_to(&self, node: NodeId, other: NodeId, leader: NodeId) -> bool {
         let links = |node: NodeId| self.nodes.keys().filter(|other| self.hear_each_other(node, **other)).count();
-        (links(node), std::cmp::Reverse(node)) < (links(other), std::cmp::Reverse(other))
+        let rank = |node: NodeId| (links(node), node == leader, std::cmp::Reverse(node));
+        rank(node) < rank(other)
     }
 
     /// Records a commit index and drops those that are too old.
@@ -386,7 +387,9 @@ mod tests {
         for (node, reaches) in [(deaf, vec![one, other]), (one, vec![other]), (other, vec![one])] {
             term.nodes.insert(node, Count { reaches, ..Count::default() });
         }
-        assert!([one, other].into_iter().all(|sound| term.yields_to(deaf, sound) && !term.yields_to(sound, deaf)));
+        for (sound, leader) in [(one, deaf), (one, other), (other, other)] {
+            assert!(term.yields_to(deaf, sound, leader) && !term.yields_to(sound, deaf, leader));
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_contract::{names, proto};
 use covey_log::marker::{self, Claimed};
@@ -47,6 +48,8 @@ pub struct Identity {
     incarnation: u64,
     /// Random number of this process.
     process: u64,
+    /// Length of a lease in milliseconds, which must be the same on all nodes.
+    lease_millis: u64,
     /// The log, whose end is part of each hello.
     log: Log,
     /// End of the log when this process started.
@@ -61,14 +64,27 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Wraps a claimed data directory and its log.
-    pub fn new(disk: Claimed, log: Log, ordinal: Ordinal) -> Arc<Self> {
+    /// Wraps a claimed data directory and its log. `lease` is `fence.lease` of this process.
+    pub fn new(disk: Claimed, log: Log, ordinal: Ordinal, lease: Duration) -> Arc<Self> {
         let (node, incarnation) = (disk.marker().node_id, disk.marker().incarnation);
         let (_, process) = Uuid::new_v4().as_u64_pair();
         let disks = Mutex::new(Disks::load(disk.path()));
         let (started, obsolete) = (log.position(), watch::Sender::new(None));
         let (disk, saving) = (Mutex::new(disk), Mutex::new(()));
-        Arc::new(Self { disk, node, ordinal, incarnation, process, log, started, disks, saving, obsolete })
+        let lease_millis = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
+        Arc::new(Self {
+            disk,
+            node,
+            ordinal,
+            incarnation,
+            process,
+            lease_millis,
+            log,
+            started,
+            disks,
+            saving,
+            obsolete,
+        })
     }
 
     /// Returns the node id, made once per data directory.
@@ -136,6 +152,7 @@ impl Identity {
             process: Some(self.process),
             started: Some(message(self.started)),
             log: Some(message(self.log_position())),
+            lease_millis: Some(self.lease_millis),
         }
     }
 
@@ -159,7 +176,8 @@ impl Identity {
         }
     }
 
-    /// Answers a hello of another node. Refuses a node of another cluster, and a process on an outdated disk.
+    /// Answers a hello of another node. Refuses a node of another cluster, a process on an outdated disk, and one with another
+    /// length of the lease.
     pub(super) fn on_hello(&self, hello: &proto::HelloRequest) -> proto::HelloReply {
         let (cluster, node) = (self.cluster_text(), NodeId::new(hello.node_id));
         let is_foreign = !cluster.is_empty() && !hello.cluster_id.is_empty() && cluster != hello.cluster_id;
@@ -168,7 +186,7 @@ impl Identity {
         let refused = match &outdated {
             _ if is_foreign => format!("node {node} belongs to cluster {}, this one to {cluster}", hello.cluster_id),
             Some(reason) => reason.clone(),
-            None => String::new(),
+            None => self.compare_lease(hello).unwrap_or_default(),
         };
         if !refused.is_empty() {
             warn!(%node, ordinal = hello.ordinal, refused, "refused a node's hello");
@@ -185,6 +203,17 @@ impl Identity {
             log: Some(message(self.log_position())),
             ordinal: Some(self.ordinal.get()),
         }
+    }
+
+    /// Returns why a node is refused, if its leases have another length. The meta leader counts all leases by its own length
+    /// (docs/adr/0042-one-lease.md).
+    fn compare_lease(&self, hello: &proto::HelloRequest) -> Option<String> {
+        let other = hello.lease_millis.filter(|other| *other != self.lease_millis)?;
+        let (caller, own) = (hello.ordinal, self.ordinal.get());
+        Some(format!(
+            "fence.lease is {other} ms on broker {caller} and {} ms on broker {own}; start all brokers with the same value",
+            self.lease_millis
+        ))
     }
 
     /// Returns why another node's process must not take part, if its disk is outdated.
@@ -256,7 +285,7 @@ mod tests {
         let expected = Expected { cluster_id: None, node_name: "test-0" };
         let Directory::Fresh(fresh) = Directory::open(dir.path(), &expected).unwrap() else { panic!("not fresh") };
         let (log, _) = Log::open(&dir.path().join("log"), Options::new(Arc::new(|error| panic!("{error}")))).unwrap();
-        let identity = Identity::new(fresh.create().unwrap(), log, Ordinal::new(0));
+        let identity = Identity::new(fresh.create().unwrap(), log, Ordinal::new(0), Duration::from_secs(3));
         let hear = |node_id| identity.on_hello(&proto::HelloRequest { node_id, ..identity.hello() });
         let saved = || std::fs::read(dir.path().join("disks")).unwrap();
 

@@ -125,6 +125,40 @@ async fn publishes_go_on_while_no_node_can_call_the_leader_of_a_shard() {
     Box::pin(cut_calls_to_one_node(1)).await;
 }
 
+/// The other node cannot follow meta, so it would lose its lease too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_meta_leader_keeps_its_lease_if_it_cannot_call_a_node_with_a_lower_id() {
+    let cluster = cluster().await;
+    let mut ordinals = [0, 1, 2];
+    ordinals.sort_by_key(|ordinal| cluster.node(*ordinal).id());
+    let [uncalled, _, leader] = ordinals;
+    cluster.lead(GroupId::META, leader).await;
+    cluster.all_serve().await;
+    cluster.links().cut_calls(leader, uncalled);
+    let leases = || [leader, uncalled].map(|ordinal| cluster.node(ordinal).has_lease());
+    until("a node is fenced", || leases().contains(&false)).await;
+    assert_eq!(leases(), [true, false]);
+}
+
+/// A node with a longer lease would acknowledge publishes after the others have stopped waiting for it to learn new routes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_another_length_of_the_lease_serves_only_when_a_majority_has_that_length() {
+    let mut cluster = cluster().await;
+    cluster.stop(2).await;
+    cluster.reconfigure(|config| config.fence.lease = Duration::from_secs(6));
+    cluster.start(2).await;
+    // Only time can show that it does not serve.
+    let serving = tokio::time::timeout(Duration::from_secs(5), until("it serves", || cluster.node(2).has_lease()));
+    serving.await.unwrap_err();
+    for ordinal in [0, 1] {
+        cluster.stop(ordinal).await;
+    }
+    for ordinal in [0, 1] {
+        cluster.start(ordinal).await;
+    }
+    cluster.all_serve().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_that_are_each_alone_acknowledge_nothing_and_lose_nothing() {
     let cluster = cluster().await;

@@ -222,7 +222,7 @@ impl TestCluster {
                 (open_log(), fresh.create().unwrap())
             }
         };
-        let identity = Identity::new(disk, log.clone(), Ordinal::new(ordinal));
+        let identity = Identity::new(disk, log.clone(), Ordinal::new(ordinal), self.config.fence.lease);
         if alone {
             recover(&self.config, &identity, &log).await.unwrap();
         }

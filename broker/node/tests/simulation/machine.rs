@@ -321,7 +321,12 @@ impl Machine {
         if recovered.cut.is_some() {
             count("torn writes");
         }
-        let identity = Identity::new(claimed.unwrap(), log.clone(), Ordinal::new(self.ordinal.try_into().unwrap()));
+        let identity = Identity::new(
+            claimed.unwrap(),
+            log.clone(),
+            Ordinal::new(self.ordinal.try_into().unwrap()),
+            self.config.fence.lease,
+        );
         info!(node = %identity.node(), "process started");
         let (scheduler, started) = (Scheduler::new(), Arc::default());
         let options = self.start_options(identity.clone(), log.clone());

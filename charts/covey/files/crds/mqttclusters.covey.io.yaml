@@ -520,7 +520,7 @@ spec:
                   lease: 3s
                 description: >-
                   When a node that has lost contact with the majority stops serving clients. A
-                  change rolls the pods.
+                  change of closeClientsAfter rolls the pods.
                 properties:
                   closeClientsAfter:
                     default: 5s
@@ -536,7 +536,7 @@ spec:
                     default: 3s
                     description: >-
                       Time that a node may serve clients after its last contact with the majority, 3s
-                      to 60s; default 3s.
+                      to 60s; default 3s. Cannot change once the cluster is formed.
                     maxLength: 20
                     type: string
                     x-kubernetes-validations:
@@ -2561,6 +2561,8 @@ spec:
             size(self.metadata.name) <= 45
         - message: "storage.accessMode and storageClassName cannot change once the cluster is formed: create another cluster"
           rule: "!has(self.status) || !has(self.status.clusterId) || self.spec.storage.accessMode == oldSelf.spec.storage.accessMode && has(self.spec.storage.storageClassName) == has(oldSelf.spec.storage.storageClassName) && (!has(self.spec.storage.storageClassName) || self.spec.storage.storageClassName == oldSelf.spec.storage.storageClassName)"
+        - message: "fence.lease cannot change once the cluster is formed, because all brokers need the same value: see 'Changing the lease' in docs/operations.md"
+          rule: "!has(self.status) || !has(self.status.clusterId) || self.spec.fence.lease == oldSelf.spec.fence.lease"
         - message: "storage.size cannot go below status.volumeSize: volumes grow and never shrink"
           rule: "!has(self.status) || !has(self.status.volumeSize) || self.spec.storage.size == oldSelf.spec.storage.size || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(self.status.volumeSize)) >= 0"
     served: true
