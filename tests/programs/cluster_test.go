@@ -214,8 +214,9 @@ func (c *cluster) url(broker int, scheme string) string {
 }
 
 // freePorts returns the first of count free ports in a row, below the range for outgoing connections.
+// It begins at 7000, because Chromium refuses to connect to 6000, 6566, 6665 to 6669, 6679 and 6697.
 func freePorts(count int) (int, error) {
-	for first := 6000 + os.Getpid()%1000; first+count < 32000; first += count {
+	for first := 7000 + os.Getpid()%1000; first+count < 32000; first += count {
 		free := true
 		for port := first; free && port < first+count; port++ {
 			listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))

@@ -321,7 +321,7 @@ pub async fn run(arguments: &[&str]) -> Result<Output> {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    tokio::time::timeout(Duration::from_secs(30), child.wait_with_output())
+    tokio::time::timeout(Duration::from_mins(1), child.wait_with_output())
         .await
         .context("covey did not end by itself")?
         .map_err(Into::into)

@@ -186,7 +186,7 @@ async fn an_acknowledged_message_that_does_not_arrive_is_a_failure() -> Result<(
 async fn a_broker_that_stops_acknowledging_or_reading_is_a_failure() -> Result<()> {
     let (mute, deaf) = tokio::try_join!(
         against(Fault::Hangs, "p2p --duration 2s"),
-        against(Fault::Hangs, "p2p --duration 20s --qos 0 --size 1000000"),
+        against(Fault::Hangs, "p2p --duration 5m --qos 0 --size 1000000"),
     )?;
     assert!(mute.said.contains("did not acknowledge"), "{mute:?}");
     assert!(deaf.said.contains("did not read"), "{deaf:?}");

@@ -217,8 +217,9 @@ async fn a_password_that_cannot_be_read_admits_no_client_and_a_query_that_fails_
         assert_eq!(refusal(&local, &Options::new("c1", "7", password)).await?, ReasonCode::BadUserNameOrPassword);
     }
     let stranger = Options::new("c1", "no number", "x");
-    assert_eq!(refusal(&local, &stranger).await?, ReasonCode::ServerUnavailable);
-    let is_limited = async || (refusal(&local, &stranger).await.ok()? == ReasonCode::ServerBusy).then_some(());
+    let answer = async || Client::open(&local.address(0), &stranger).await.map(|(_, answer)| answer.reason);
+    assert_eq!(answer().await?, ReasonCode::ServerUnavailable);
+    let is_limited = async || (answer().await.ok()? == ReasonCode::ServerBusy).then_some(());
     wait::until("the address is limited", WITHIN, is_limited).await?;
     local.stop().await
 }
