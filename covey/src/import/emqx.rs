@@ -64,7 +64,14 @@ fn users(table: &str, acl: &str, method: Option<HashMethod>, notes: &mut Notes) 
     }
     let known: BTreeSet<&str> = users.iter().map(|user| user.name.as_str()).chain([""]).collect();
     for (name, rule) in ordered.iter().filter(|(name, _)| !known.contains(name.as_str())) {
-        notes.add(ACL, rule.line, &format!("{name:?} has rules and no password: it is left out"));
+        let similar = known.iter().find(|user| user.eq_ignore_ascii_case(name.trim_end()));
+        let hint =
+            similar.map(|user| format!(". If the database ignores case, it counts for {user:?}: correct the name"));
+        notes.add(
+            ACL,
+            rule.line,
+            &format!("{name:?} has rules and no password: it is left out{}", hint.unwrap_or_default()),
+        );
     }
     Ok(users)
 }
@@ -150,6 +157,13 @@ mod tests {
         assert_eq!(notes.len(), 2, "{notes:?}");
         assert!(notes[0].starts_with("acl:5: \"b\" is allowed"), "{notes:?}");
         assert!(notes[1].starts_with("acl:6: \"of/${client_attrs.tenant}\" is allowed with a topic"), "{notes:?}");
+    }
+
+    #[test]
+    fn a_rule_for_a_name_in_another_case_is_noted_as_one_that_may_have_counted() {
+        let (acl, mut notes) = ("username,permission,action,topic\nAnn,deny,all,secret/#\n", Notes::default());
+        super::users("username,password_hash\nann,00\n", acl, None, &mut notes).unwrap();
+        assert!(notes.lines().any(|note| note.contains("counts for \"ann\"")));
     }
 
     #[test]

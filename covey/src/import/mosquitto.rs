@@ -43,12 +43,12 @@ fn users(passwords: &str, acl: &str, notes: &mut Notes) -> anyhow::Result<Vec<Us
     // Of several lines for a user the last one counts.
     for (line, text) in lines.into_iter().rev().filter(|(_, text)| !text.starts_with('#')) {
         let Some((name, hash)) = text.split_once(':') else { continue };
-        let name = name.trim();
+        let name = name.trim_ascii();
         if !names.insert(name) {
             notes.add(USERS, line, &format!("{name:?} is there again below: this line is left out"));
             continue;
         }
-        let password = password(hash.trim()).map(|hash| (PASSWORD_HASH, hash.to_string()));
+        let password = password(hash.trim_ascii()).map(|hash| (PASSWORD_HASH, hash.to_string()));
         users.push(User { line, name: name.to_owned(), password, rules: unordered(name, &acl.of(name), notes) });
     }
     users.reverse();
@@ -92,11 +92,11 @@ impl Acl {
         let mut acl = Self::default();
         let mut user = "";
         for (line, text) in (1..).zip(text.lines()).filter(|(_, text)| !text.starts_with('#')) {
-            let text = text.trim();
+            let text = text.trim_ascii();
             let (keyword, rest) = text.split_once(' ').unwrap_or((text, ""));
             match keyword {
                 "" => {}
-                "user" if !rest.trim().is_empty() => user = rest.trim(),
+                "user" if !rest.trim_ascii().is_empty() => user = rest.trim_ascii(),
                 "topic" => acl.users.entry(user.to_owned()).or_default().push(rule(line, rest, &[])?),
                 "pattern" => acl.patterns.push(rule(line, rest, PLACEHOLDERS)?),
                 _ => bail!("line {line} of the ACL file is none that Mosquitto accepts: {text:?}"),
@@ -119,9 +119,9 @@ impl Acl {
 
 /// Reads what follows `topic` or `pattern`.
 fn rule(line: usize, text: &str, placeholders: Placeholders) -> anyhow::Result<Rule> {
-    let text = text.trim();
+    let text = text.trim_ascii();
     let (access, topic) = text.split_once(' ').unwrap_or(("readwrite", text));
-    let topic = topic.trim();
+    let topic = topic.trim_ascii();
     ensure!(!topic.is_empty(), "line {line} of the ACL file has no topic");
     let is_deny = access == "deny";
     let mut actions = match access {
@@ -176,6 +176,14 @@ mod tests {
         let users = users("ann:old\nbob:x\nann:new\n", "", &mut notes).unwrap();
         let lines: Vec<(&str, usize)> = users.iter().map(|user| (user.name.as_str(), user.line)).collect();
         assert_eq!((lines, notes.lines().count()), (vec![("bob", 2), ("ann", 3)], 1));
+    }
+
+    #[test]
+    fn a_name_with_a_space_outside_ascii_is_that_of_another_user() {
+        let acl = "user ann\u{a0}\ntopic #\n";
+        let users = users("ann:own\nann\u{a0}:other\n", acl, &mut Notes::default()).unwrap();
+        let found: Vec<_> = users.iter().map(|user| (user.name.as_str(), user.rules.len())).collect();
+        assert_eq!(found, [("ann", 0), ("ann\u{a0}", 1)]);
     }
 
     #[test]

@@ -78,7 +78,8 @@ fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
-        Value::Array(values) => values.iter().map(text).collect::<Vec<_>>().join(","),
+        // An empty list matches nothing, while an empty text sets no condition.
+        Value::Array(values) if !values.is_empty() => values.iter().map(text).collect::<Vec<_>>().join(","),
         other => other.to_string(),
     }
 }
@@ -114,6 +115,25 @@ mod tests {
         for topic in ["line/ann/secret", "line/bob/1", "dev-c2/x", "in", "far"] {
             assert!(!may(&acl, topic, QoS::AtMostOnce), "{topic}");
         }
+    }
+
+    #[test]
+    fn an_empty_list_of_qos_allows_nothing() {
+        let acl = json!([{"permission": "allow", "action": "publish", "topic": "a", "qos": []}]);
+        assert!(!may(&acl, "a", QoS::AtMostOnce));
+    }
+
+    #[test]
+    fn a_client_id_with_several_levels_does_not_escape_a_deny() {
+        let acl = json!([
+            {"permission": "deny", "action": "publish", "topic": "dev/${clientid}/config"},
+            {"permission": "allow", "action": "publish", "topic": "#"},
+        ]);
+        let (rules, identity) =
+            (rules(Some(&acl), "ann", "site/7").unwrap(), Identity { username: "ann", client_id: "site/7" });
+        let may =
+            |topic: &str| rules.decide_publish(identity, &topic.parse().unwrap(), QoS::AtMostOnce, false).is_allowed();
+        assert!(!may("dev/site/7/config") && may("other"));
     }
 
     #[test]

@@ -110,6 +110,10 @@ pub(super) fn superuser(username: &str) -> User {
 pub(super) fn filled(topic: &str, username: &str, client_id: &str) -> String {
     let is_plain = |name: &str| !name.is_empty() && fills_placeholder(name) && !name.contains(['{', '}', '$']);
     let fill = |level: &str| {
+        // EMQX fills in all its levels, while a placeholder here stands for one.
+        if level == "${clientid}" && client_id.contains('/') {
+            return "${levels of the client id}".to_owned();
+        }
         let mut level = level.to_owned();
         for (placeholder, name) in [("${username}", username), ("${clientid}", client_id)] {
             if level != placeholder && is_plain(name) {
