@@ -3140,6 +3140,8 @@ spec:
           rule: "!has(self.status) || !has(self.status.clusterId) || self.spec.storage.accessMode == oldSelf.spec.storage.accessMode && has(self.spec.storage.storageClassName) == has(oldSelf.spec.storage.storageClassName) && (!has(self.spec.storage.storageClassName) || self.spec.storage.storageClassName == oldSelf.spec.storage.storageClassName)"
         - message: "fence.lease cannot change once the cluster is formed, because all brokers need the same value: see 'Changing the lease' in docs/operations.md"
           rule: "!has(self.status) || !has(self.status.clusterId) || self.spec.fence.lease == oldSelf.spec.fence.lease"
+        - message: "the port of a listener cannot get another name: the Service finds pods by that name, and would reach none until they are replaced"
+          rule: "!has(self.status) || !has(self.status.clusterId) || self.spec.listeners.all(a, oldSelf.spec.listeners.all(b, a.port != b.port || a.name == b.name))"
         - message: "storage.size cannot go below status.volumeSize: volumes grow and never shrink"
           rule: "!has(self.status) || !has(self.status.volumeSize) || self.spec.storage.size == oldSelf.spec.storage.size || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(self.status.volumeSize)) >= 0"
     served: true

@@ -19,7 +19,7 @@ pub enum Error {
 
 /// Validation rules on the whole object. Kubernetes permits rules on `metadata` only at the root of the schema, and
 /// rules that compare spec and status as well.
-const CLUSTER_RULES: [(&str, &str); 4] = [
+const CLUSTER_RULES: [(&str, &str); 5] = [
     (
         "self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$') && size(self.metadata.name) <= 45",
         "the name of an MqttCluster becomes part of host names: at most 45 lower case letters, digits and dashes, a letter first",
@@ -31,6 +31,10 @@ const CLUSTER_RULES: [(&str, &str); 4] = [
     (
         "!has(self.status) || !has(self.status.clusterId) || self.spec.fence.lease == oldSelf.spec.fence.lease",
         "fence.lease cannot change once the cluster is formed, because all brokers need the same value: see 'Changing the lease' in docs/operations.md",
+    ),
+    (
+        "!has(self.status) || !has(self.status.clusterId) || self.spec.listeners.all(a, oldSelf.spec.listeners.all(b, a.port != b.port || a.name == b.name))",
+        "the port of a listener cannot get another name: the Service finds pods by that name, and would reach none until they are replaced",
     ),
     (
         "!has(self.status) || !has(self.status.volumeSize) || self.spec.storage.size == oldSelf.spec.storage.size || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(self.status.volumeSize)) >= 0",

@@ -96,6 +96,7 @@ alerts:
   steps:
   - kubectl -n NAMESPACE describe mqc CLUSTER; reason and message of the condition Ready name the cause and the next step
   - if the reason is NodesNotReady, follow MqttClusterDegraded
+  - if it is NewTemplateFails, read [a rollout that stopped](../operations.md#a-rollout-that-stopped)
   - if it is ForeignDisk or DisksLost, change nothing on the volumes before you have read [a foreign disk](../operations.md#a-foreign-disk)
   avoid: Do not delete and create the MqttCluster again to get rid of the condition.
   clients: >-

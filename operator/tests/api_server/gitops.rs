@@ -10,7 +10,7 @@ use kube::core::{DynamicObject, GroupVersionKind};
 use kube::discovery::ApiResource;
 use serde_json::{Value, json};
 
-use super::passes::{context, create_cluster, create_user, pass};
+use super::passes::{condition, context, create_cluster, create_user, pass};
 use super::{broker, clusters, started};
 
 /// Returns the script of the page.
@@ -82,6 +82,14 @@ async fn argo_cd_sees_the_health_of_clusters_and_users() {
     }
     assert_eq!(health(client, "MqttCluster", "prod").await, "Healthy");
     assert_eq!(health(client, "MqttUser", "worker").await, "Healthy");
+
+    let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
+    let label = json!({"metadata": {"labels": {"controller-revision-hash": "earlier"}}});
+    pods.patch("prod-0", &PatchParams::default(), &Patch::Merge(label)).await.unwrap();
+    pass(&context).await;
+    assert_eq!(condition(client, "Ready").await.reason, "Rolling");
+    assert_eq!(health(client, "MqttCluster", "prod").await, "Progressing");
+    run_the_current_template(client).await;
 
     change(client, json!({"podTemplate": {"spec": {"hostNetwork": true}}})).await;
     assert_eq!(health(client, "MqttCluster", "prod").await, "Progressing", "the operator has not seen it");

@@ -371,6 +371,10 @@ async fn transitions_are_held(client: &kube::Client) {
     let error = patch(json!({"fence": {"lease": "20s"}})).await.unwrap_err();
     assert!(error.contains("fence.lease cannot change once the cluster is formed"), "{error}");
     patch(json!({"fence": {"closeClientsAfter": "20s"}})).await.unwrap();
+    let listener = |name, port| json!({"listeners": [{"name": name, "port": port}]});
+    patch(listener("mqtt", 1884)).await.unwrap();
+    let error = patch(listener("plain", 1884)).await.unwrap_err();
+    assert!(error.contains("cannot get another name"), "{error}");
     let users = api(client, "MqttUser");
     let rename = Patch::Merge(json!({"spec": {"username": "other"}}));
     let error = users.patch("good", &PatchParams::default(), &rename).await.unwrap_err().to_string();

@@ -153,14 +153,17 @@ fn unproved(node: &Node, is_newcomer: bool, outdated: &[&Node], now: Timestamp) 
     })
 }
 
-/// Stops the rollout if a new pod has no certificate for a listener on which an earlier one has. A broker keeps its last certificate
-/// when the Secret breaks, and one that starts afterwards is ready without any.
+/// Stops the rollout if a new pod has no certificate for a listener, unless the earlier pods lack it too. A broker that starts with a
+/// missing or broken Secret is ready without any, and refuses the clients of that listener.
 fn lacks_certificate(node: &Node, outdated: &[&Node]) -> Option<Step> {
-    let earlier =
-        || outdated.iter().filter_map(|node| node.report.as_ref()).flat_map(|report| &report.listener_certificates);
-    let is_served = |listener: &str| earlier().any(|one| one.listener == listener && !one.sha256.is_empty());
+    let is_new_fault = |listener: &str| {
+        let mut earlier = outdated.iter().filter_map(|node| node.report.as_ref());
+        earlier.any(|report| {
+            report.listener_certificates.iter().all(|one| one.listener != listener || !one.sha256.is_empty())
+        })
+    };
     let mut own = node.report.as_ref()?.listener_certificates.iter();
-    let lacking = own.find(|one| one.sha256.is_empty() && is_served(&one.listener))?;
+    let lacking = own.find(|one| one.sha256.is_empty() && is_new_fault(&one.listener))?;
     Some(fails(node, &format!("has no certificate for listener {} ({})", lacking.listener, lacking.problem), outdated))
 }
 

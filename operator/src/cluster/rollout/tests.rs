@@ -331,3 +331,11 @@ fn a_new_pod_without_the_certificate_that_earlier_ones_present_stops_the_rollout
         assert_eq!(stops(&nodes), is_stopped, "{earlier:?}, {new:?}");
     }
 }
+
+#[test]
+fn a_new_pod_without_the_certificate_of_a_listener_that_gets_tls_stops_the_rollout() {
+    let mut nodes = nodes(["old", "old", "new"]);
+    let lacking = ListenerCertificate { listener: "mqtt".into(), ..ListenerCertificate::default() };
+    nodes[2].report.as_mut().unwrap().listener_certificates = vec![lacking];
+    assert!(stops(&nodes));
+}

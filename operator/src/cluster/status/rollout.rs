@@ -47,6 +47,9 @@ pub(super) fn unfinished(observed: &Observed<'_>) -> Option<(&'static str, Strin
     let rolls = observed.is_unseen || !pending(observed).is_empty();
     match observed.step {
         Step::Replace { pod, .. } => Some((reason::ROLLING, format!("replacing pod {pod}"))),
+        Step::Stopped { reason: why } | Step::Refused { reason: why } => {
+            Some((reason::NEW_TEMPLATE_FAILS, why.clone()))
+        }
         Step::Wait { reason: waiting } if rolls && observed.postponement.is_none() => {
             Some((reason::ROLLING, waiting.clone()))
         }

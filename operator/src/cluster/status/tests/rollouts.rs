@@ -32,6 +32,9 @@ fn a_cluster_is_ready_when_the_change_is_in_force_and_not_only_seen() {
     assert_eq!(ready(&rolling), ("False".into(), "Rolling".into(), "a voter is behind".into()));
     rolling.postponement = Some(Postponement::Windows { next: "never".into() });
     assert_eq!(ready(&rolling).0, "True", "the spec wants it to wait");
+    for step in [Step::Stopped { reason: "why".into() }, Step::Refused { reason: "why".into() }] {
+        assert_eq!(ready(&Case { step, ..Case::default() }), ("False".into(), "NewTemplateFails".into(), "why".into()));
+    }
     let leaving = scale::Step::Stopping { pod: "mosaic-4".into() };
     assert_eq!(ready(&Case { scale: leaving, ..Case::default() }).1, "Scaling");
 }
