@@ -139,7 +139,10 @@ async fn serve(broker: Arc<Mutex<Fake>>, stream: TcpStream) -> Result<()> {
                         return std::future::pending().await;
                     }
                 }
-                Packet::Disconnect(_) => return Ok(()),
+                Packet::Disconnect(_) => {
+                    broker.subscriber.take_if(|subscriber| Arc::ptr_eq(subscriber, &writer));
+                    return Ok(());
+                }
                 _ => {}
             }
         }
@@ -147,17 +150,17 @@ async fn serve(broker: Arc<Mutex<Fake>>, stream: TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// Counts and standard error of a run that has failed.
+/// Counts and standard error of a run.
 #[derive(Debug)]
-struct Failed {
+struct Counts {
     accepted: u64,
     completed: u64,
     lost: u64,
     said: String,
 }
 
-/// Runs `covey bench` with one pair of clients against a broker with the fault. It must end with exit code 1.
-async fn against(fault: Fault, arguments: &str) -> Result<Failed> {
+/// Runs `covey bench` with one pair of clients against a broker with the fault. It must end with this exit code.
+async fn against(fault: Fault, arguments: &str, code: i32) -> Result<Counts> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let line = format!("bench {arguments} --url mqtt://{} --clients 1 --output json", listener.local_addr()?);
     tokio::spawn(async move {
@@ -168,15 +171,15 @@ async fn against(fault: Fault, arguments: &str) -> Result<Failed> {
     });
     let output = run(&line.split(' ').collect::<Vec<_>>()).await?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    assert_eq!(output.status.code(), Some(code), "{said}");
     let result: Value = serde_json::from_slice(&output.stdout)?;
     let number = |name: &str| result.get(name).and_then(Value::as_u64).context("no such number");
-    Ok(Failed { accepted: number("accepted")?, completed: number("completed")?, lost: number("lost")?, said })
+    Ok(Counts { accepted: number("accepted")?, completed: number("completed")?, lost: number("lost")?, said })
 }
 
 #[tokio::test]
 async fn an_acknowledged_message_that_does_not_arrive_is_a_failure() -> Result<()> {
-    let run = against(Fault::Loses, "p2p --rate 500 --duration 2s").await?;
+    let run = against(Fault::Loses, "p2p --rate 500 --duration 2s", 1).await?;
     assert!(run.said.contains("LOST") && run.lost > 0, "{run:?}");
     assert!(run.lost == run.accepted / 100 && run.completed == run.accepted - run.lost, "{run:?}");
     Ok(())
@@ -185,8 +188,8 @@ async fn an_acknowledged_message_that_does_not_arrive_is_a_failure() -> Result<(
 #[tokio::test]
 async fn a_broker_that_stops_acknowledging_or_reading_is_a_failure() -> Result<()> {
     let (mute, deaf) = tokio::try_join!(
-        against(Fault::Hangs, "p2p --duration 2s"),
-        against(Fault::Hangs, "p2p --duration 5m --qos 0 --size 1000000"),
+        against(Fault::Hangs, "p2p --duration 2s", 1),
+        against(Fault::Hangs, "p2p --duration 5m --qos 0 --size 1000000", 1),
     )?;
     assert!(mute.said.contains("did not acknowledge"), "{mute:?}");
     assert!(deaf.said.contains("did not read"), "{deaf:?}");
@@ -195,12 +198,19 @@ async fn a_broker_that_stops_acknowledging_or_reading_is_a_failure() -> Result<(
 
 #[tokio::test]
 async fn a_subscriber_that_is_disconnected_is_a_failure_but_no_loss() -> Result<()> {
-    // All messages are sent before the subscriber is back, so that the queued ones arrive with CONNACK and none follows.
     let (durable, transient) = tokio::try_join!(
-        against(Fault::Disconnects, "durable --rate 100 --duration 1050ms"),
-        against(Fault::Disconnects, "p2p --rate 500 --duration 2s"),
+        against(Fault::Disconnects, "durable --rate 500 --duration 2s", 1),
+        against(Fault::Disconnects, "p2p --rate 500 --duration 2s", 1),
     )?;
     assert!(durable.lost == 0 && durable.completed == durable.accepted, "{durable:?}");
     assert!(transient.lost == 0 && transient.said.contains("missing at disconnected subscribers"), "{transient:?}");
+    Ok(())
+}
+
+/// No further byte follows them, and there are too few for the fault.
+#[tokio::test]
+async fn messages_that_arrive_together_with_connack_are_counted() -> Result<()> {
+    let run = against(Fault::Loses, "offline-drain --rate 5 --duration 2s", 0).await?;
+    assert!(run.completed > 0 && run.completed == run.accepted, "{run:?}");
     Ok(())
 }
