@@ -57,11 +57,16 @@ impl Membership {
     /// Returns why the node must not join, if its ordinal has another disk: that disk may still be alive, or the
     /// members without it are no majority.
     async fn objection(&self, join: &proto::JoinRequest) -> Option<String> {
-        let members: Vec<(NodeId, Ordinal)> = {
-            let state = self.node.meta.state.read();
-            state.present_members().map(|(node, member)| (node, member.ordinal)).collect()
-        };
         let wanted = (NodeId::new(join.node_id), Ordinal::new(join.ordinal));
+        let members: Vec<(NodeId, Ordinal)> = {
+            let (voters, state) = (self.node.raft.status(GroupId::META).voters, self.node.meta.state.read());
+            // The pod of a retired member may be gone, and that member leaves only after the lost disk was replaced. A shard
+            // in which it still votes waits for it.
+            let counts = |(node, ordinal): &(NodeId, Ordinal)| {
+                *ordinal == wanted.1 || !state.retires(*ordinal) || voters.contains_key(node)
+            };
+            state.present_members().map(|(node, member)| (node, member.ordinal)).filter(counts).collect()
+        };
         let former = members.iter().find(|(node, ordinal)| *ordinal == wanted.1 && *node != wanted.0)?.0;
         let mut silent = Vec::new();
         // All at once, since each answer may wait for a round of the grantor.
