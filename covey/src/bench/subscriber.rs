@@ -29,7 +29,7 @@ pub(super) struct Received {
     pub(super) latencies: Histogram<u64>,
     /// Time of the last message since the begin of the run.
     pub(super) last: Duration,
-    /// Whether the client had no connection at the end of the run.
+    /// True if the client had no connection at the end of the run.
     pub(super) is_cut_off: bool,
 }
 

@@ -52,7 +52,7 @@ async fn every_scenario_completes_without_loss() -> Result<()> {
 
 type Writer = Arc<Mutex<OwnedWriteHalf>>;
 
-/// What a [`Fake`] does at each hundredth message.
+/// The fault that a [`Fake`] injects at each hundredth message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Fault {
     /// It acknowledges the message and does not deliver it.
@@ -207,7 +207,7 @@ async fn a_subscriber_that_is_disconnected_is_a_failure_but_no_loss() -> Result<
     Ok(())
 }
 
-/// No further byte follows them, and there are too few for the fault.
+/// The broker sends nothing after the queued messages. There are fewer than a hundred, so it injects no fault.
 #[tokio::test]
 async fn messages_that_arrive_together_with_connack_are_counted() -> Result<()> {
     let run = against(Fault::Loses, "offline-drain --rate 5 --duration 2s", 0).await?;
