@@ -100,7 +100,7 @@ pub struct Write {
 /// Result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The message was stored or deleted. Also the answer to a repetition of such a write.
+    /// The message was stored or deleted. Also the answer to a repetition of such a write, if its topic has no message now.
     Stored,
     /// The message does not fit into the bytes that are allowed for retained messages. Nothing changed.
     Full,
@@ -111,9 +111,10 @@ pub enum Outcome {
         /// The next number.
         expected: u64,
     },
-    /// A write with the same exactly-once key and number was stored before. Nothing changed.
+    /// The same write, or one with the same exactly-once key and number, was stored before. Nothing changed.
     Repeated {
-        /// Log index of that write; 0, which is older than every message, if its publisher has released it since.
+        /// Log index of that write; 0, which is older than every message, if its publisher has released it since. For a write
+        /// without a key that was replaced, an index just below that of the present message.
         index: u64,
     },
 }
@@ -243,7 +244,15 @@ impl RetainedState {
             self.written.shrink_to(0, rows);
         }
         let limit = entry.limit.unwrap_or(self.limit);
-        entry.writes.into_iter().map(|write| self.write(index, write, limit, rows)).collect()
+        let apply = |write: Write| {
+            let is_read = entry.bounds_expiry || write.once.is_some();
+            match self.write(index, write, limit, rows) {
+                // The oldest versions, which set neither, cannot read this answer.
+                Outcome::Repeated { .. } if !is_read => Outcome::Stored,
+                outcome => outcome,
+            }
+        };
+        entry.writes.into_iter().map(apply).collect()
     }
 
     /// Returns whether it remembers a write with an exactly-once key.
@@ -264,8 +273,8 @@ impl RetainedState {
         let repeated =
             once.as_ref().and_then(|once| self.written.index_of(once)).map(|index| Outcome::Repeated { index });
         if write.number <= sender.last {
-            let first = if sender.refused.contains(&write.number) { Outcome::Full } else { Outcome::Stored };
-            return repeated.unwrap_or(first);
+            let is_refused = sender.refused.contains(&write.number);
+            return repeated.unwrap_or_else(|| if is_refused { Outcome::Full } else { self.stored_before(&write) });
         }
         if write.number > sender.last + 1 {
             return Outcome::Gap { expected: sender.last + 1 };
@@ -282,6 +291,14 @@ impl RetainedState {
             self.written.note(once, index, rows);
         }
         outcome
+    }
+
+    /// Answers the repetition of a stored write. With the index of the repetition, its live copies would hide a later message.
+    fn stored_before(&self, write: &Write) -> Outcome {
+        let present = write.topic.parse().ok().and_then(|name| self.messages.get(&name));
+        present.map_or(Outcome::Stored, |message| Outcome::Repeated {
+            index: message.index.saturating_sub(u64::from(message.body != write.body)),
+        })
     }
 
     fn store(&mut self, index: u64, name: Name, write: Write, limit: u64, rows: &mut dyn Rows) -> Outcome {

@@ -37,6 +37,17 @@ fn the_newest_message_per_topic_is_kept_and_an_empty_one_deletes() {
 }
 
 #[test]
+fn a_repeated_write_is_older_than_the_message_that_has_replaced_it() {
+    let mut state = RetainedState::new(1 << 20);
+    let entry = |write| Entry { writes: vec![write], bounds_expiry: true, ..Entry::default() };
+    let mut apply = |index, write| state.apply(index, entry(write), &mut BTreeMap::new());
+    apply(10, write(1, "a", b"old"));
+    assert_eq!(apply(11, write(1, "a", b"old")), [Outcome::Repeated { index: 10 }]);
+    apply(15, Write { node: NodeId::new(2), ..write(1, "a", b"new") });
+    assert_eq!(apply(16, write(1, "a", b"old")), [Outcome::Repeated { index: 14 }]);
+}
+
+#[test]
 fn expired_messages_are_not_read_and_make_room() {
     let (mut state, mut rows) = (RetainedState::new(1 << 20), BTreeMap::new());
     let writes = vec![write(1, "for-ever", b"1"), Write { expiry: Some(10), ..write(2, "short", b"2") }];
