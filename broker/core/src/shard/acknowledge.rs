@@ -10,6 +10,9 @@ use crate::rows::{self, Rows};
 /// Packet ids of QoS 2 publishes that a session may reserve also when the shard has no room: the default Receive Maximum.
 const GUARANTEED_UNRELEASED: usize = 64;
 
+/// Format level from which a shard answers [`Outcome::Qos2Repeated`], and a takeover ends a session whose expiry is 0.
+pub const REPEATED_QOS2: u32 = 8;
+
 impl ShardState {
     /// Applies [`Operation::Acknowledge`](super::command::Operation::Acknowledge).
     pub(super) fn acknowledge(
@@ -97,6 +100,9 @@ impl ShardState {
         let (added, created_by) = (receiving.numbers.len() - before, session.profile.created_by);
         self.unreleased += added;
         self.dirty.receiving.insert(id);
+        if added == 0 && self.format_level >= REPEATED_QOS2 {
+            return Outcome::Qos2Repeated { number, floor, created_by };
+        }
         Outcome::Qos2Begun { number, floor, created_by }
     }
 

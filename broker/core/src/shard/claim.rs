@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use covey_types::{InboxSeq, OwnerEpoch};
 
+use super::acknowledge::REPEATED_QOS2;
 use super::command::{Claim, Claimed, End, Outcome, Will};
 use super::session::{Holder, Profile, Session, SessionId};
 use super::state::{Effect, ShardState};
@@ -62,12 +63,13 @@ impl ShardState {
         }
     }
 
-    /// Claims an existing session: resumes it if it is durable and Clean Start is 0, else replaces it.
+    /// Claims an existing session: resumes it if it outlasts its connection and Clean Start is 0, else replaces it.
     fn take_over(&mut self, id: SessionId, claim: Claim, rows: &mut dyn Rows) -> Outcome {
         let offline_since = self.sessions.get(&id).and_then(|session| session.profile.offline_since);
         self.leave(id, rows);
-        let durable = self.sessions.get(&id).is_some_and(|session| session.profile.durable);
-        if claim.clean_start || !durable {
+        // A durable session that was resumed with an expiry of 0 ends with that connection (MQTT 5, 3.1.2.11.2).
+        let lasts = |profile: &Profile| profile.durable && (profile.expiry > 0 || self.format_level < REPEATED_QOS2);
+        if claim.clean_start || !self.sessions.get(&id).is_some_and(|session| lasts(&session.profile)) {
             self.remove_session(id, rows);
             return self.open(claim);
         }

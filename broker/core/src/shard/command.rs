@@ -78,7 +78,7 @@ pub enum Operation {
     /// Reserves the packet id of a QoS 2 PUBLISH from the client, before the message is routed (MQTT-4.3.3).
     ///
     /// Sent by the holder's node, for durable sessions only. A packet id that is not released yet keeps its number, so
-    /// a resent PUBLISH is routed under the same [`Once`]. Outcomes: [`Outcome::Qos2Begun`], `Stale`, or
+    /// a resent PUBLISH is routed under the same [`Once`]. Outcomes: [`Outcome::Qos2Begun`], `Qos2Repeated`, `Stale`, or
     /// `Known(false)` if there is no room for a further packet id.
     BeginQos2 { client: Box<str>, owner: OwnerEpoch, packet: u16 },
     /// PUBREL from the client for its own QoS 2 PUBLISH: frees the packet id that `BeginQos2` reserved.
@@ -379,6 +379,9 @@ pub enum Outcome {
     },
     /// Whether the subject of the operation existed; each operation says what `false` means.
     Known(bool),
+    /// The packet id was reserved before, so the message may have been routed. The fields are those of [`Outcome::Qos2Begun`],
+    /// which is the answer below format level 8.
+    Qos2Repeated { number: u64, floor: u64, created_by: OwnerEpoch },
 }
 
 /// Answer to a claim.

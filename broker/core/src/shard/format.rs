@@ -218,6 +218,8 @@ fn outcomes(samples: &mut Samples) {
     samples
         .add("Outcome.Receiving", &Outcome::Qos2Begun { number: 1043, floor: 1044, created_by: OwnerEpoch::new(1045) });
     samples.add("Outcome.Known", &Outcome::Known(true));
+    let repeated = Outcome::Qos2Repeated { number: 1043, floor: 1044, created_by: OwnerEpoch::new(1045) };
+    samples.add("Outcome.Qos2Repeated", &repeated);
 }
 
 fn rows(samples: &mut Samples) {

@@ -28,6 +28,7 @@ mod view;
 mod work;
 
 pub use crate::subscriptions::Options;
+pub use acknowledge::REPEATED_QOS2;
 pub use bodies::{Body, Expired};
 pub use claim::ORDERED_CLAIMS;
 pub use command::{

@@ -14,7 +14,7 @@ use super::Membership;
 use crate::network::Reports;
 
 /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 7;
+pub(super) const OWN: u32 = 8;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -43,6 +43,8 @@ impl FormatLevel {
     pub(crate) const BOUNDED_FILTERS: u32 = covey_core::shard::BOUNDED_FILTERS;
     /// The retained group bounds the removal of expired messages by the bytes of their topics.
     pub(crate) const BOUNDED_EXPIRY: u32 = 7;
+    /// Shards say that a QoS 2 publish is a repetition.
+    pub(crate) const REPEATED_QOS2: u32 = covey_core::shard::REPEATED_QOS2;
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {

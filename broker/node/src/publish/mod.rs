@@ -9,7 +9,7 @@ mod will;
 
 pub(crate) use retained::{Pace, Reading, RetainedMessages};
 pub(crate) use retained_queue::Job;
-pub(crate) use route::{PendingAck, Router, Unrouted};
+pub(crate) use route::{Attempt, PendingAck, Router, Unrouted};
 pub(crate) use will::WillPublisher;
 #[cfg(test)]
 pub(crate) use will::allow_for_receipts;

@@ -13,7 +13,7 @@ use covey_core::shard::{Outcome, Publication};
 use covey_core::topic::Name;
 use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Published;
-use covey_types::{NodeEpoch, ShardId};
+use covey_types::NodeEpoch;
 use tokio::sync::oneshot;
 
 use crate::Observer;
@@ -42,6 +42,16 @@ pub(crate) enum Unrouted {
     NoLease,
     /// This window of a shard or a node is full.
     NoRoom(Budget),
+}
+
+/// Whether a message may have been routed before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    /// Every receiver gets it.
+    First,
+    /// A client has repeated its QoS 2 publish. Shards send no copies at QoS 0: those bypass the log, which alone recognises
+    /// a repetition ([MQTT-4.3.3-10]).
+    Repeated,
 }
 
 /// Finds the receivers of a message and sends it to them.
@@ -85,7 +95,12 @@ impl Router {
     ///
     /// # Errors
     /// Returns why nothing was sent.
-    pub(crate) fn route(&self, message: &Publication, epoch: NodeEpoch) -> Result<PendingAck, Unrouted> {
+    pub(crate) fn route(
+        &self,
+        message: &Publication,
+        attempt: Attempt,
+        epoch: NodeEpoch,
+    ) -> Result<PendingAck, Unrouted> {
         let Ok(name) = message.topic.parse::<Name>() else { return Ok(PendingAck::default()) };
         // Without a lease the routes and filters may be outdated.
         let matched = self.lease.throughout(epoch, || {
@@ -101,7 +116,16 @@ impl Router {
         }
         let mut pending = PendingAck::default();
         for (shard, qos) in shards {
-            self.to_shard(message, shard, qos, epoch, &mut pending);
+            let Some(shard) = self.shards.get(shard.index()) else { continue };
+            if is_kept(qos) {
+                pending.shards.push(shard.enqueue(epoch, message.clone(), attempt));
+                continue;
+            }
+            // QoS 0 needs no commit.
+            pending.matched += 1;
+            if attempt == Attempt::First {
+                self.count(shard.send_qos0(message));
+            }
         }
         for (peer, qos) in peers {
             let qos = qos.min(message.qos);
@@ -115,17 +139,6 @@ impl Router {
         }
         pending.matched += self.sessions.deliver(&name, message);
         Ok(pending)
-    }
-
-    fn to_shard(&self, message: &Publication, shard: ShardId, qos: QoS, epoch: NodeEpoch, pending: &mut PendingAck) {
-        let Some(shard) = self.shards.get(shard.index()) else { return };
-        // QoS 0 needs no commit.
-        if qos.min(message.qos) == QoS::AtMostOnce {
-            self.count(shard.send_qos0(message));
-            pending.matched += 1;
-            return;
-        }
-        pending.shards.push(shard.enqueue(epoch, message.clone()));
     }
 
     fn count(&self, sent: Result<(), Dropped>) {

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use super::message;
 use super::retained::RetainedMessages;
-use super::route::{PendingAck, Router, Unrouted};
+use super::route::{Attempt, PendingAck, Router, Unrouted};
 use crate::lease::Lease;
 use crate::transient::Peers;
 
@@ -141,7 +141,7 @@ impl WillPublisher {
             publication.retained_index = Some(index);
         }
         loop {
-            match in_turn(&self.busy, || self.router.route(&publication, epoch)).await {
+            match in_turn(&self.busy, || self.router.route(&publication, Attempt::First, epoch)).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,

@@ -21,7 +21,7 @@ use super::local::{LocalSession, SessionState};
 use super::publish_queue::{Overfull, PublishQueue, QueuedPublish, Routed};
 use crate::channel::reply;
 use crate::clock::whole_seconds;
-use crate::publish::{PendingAck, message};
+use crate::publish::{Attempt, PendingAck, message};
 use crate::shard::{Acknowledgement, ShardClient};
 
 /// A session and the connection that holds it.
@@ -63,7 +63,10 @@ impl NodeSession {
         let reservation = packet.map(|packet| self.reserve(packet));
         let mut queue = self.queue.lock();
         let at_once = !queue.is_busy() && !message.retain && packet.is_none();
-        if at_once && let Ok(pending) = self.context.router.route(&self.publication(&message), self.local.epoch) {
+        if at_once
+            && let Ok(pending) =
+                self.context.router.route(&self.publication(&message), Attempt::First, self.local.epoch)
+        {
             return Begun::Routed(pending);
         }
         let (routed, receiver) = oneshot::channel();

@@ -16,7 +16,7 @@ use super::node_session::NodeSession;
 use super::publish_queue::{QueuedPublish, Reservation, Routed};
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
-use crate::publish::Unrouted;
+use crate::publish::{Attempt, Unrouted};
 
 /// Most publishes of a session whose commits overlap.
 const MAX_TOGETHER: usize = 64;
@@ -26,7 +26,7 @@ const MAX_REMEMBERED: u64 = 4096;
 
 /// A publish whose commits are done.
 struct Committed {
-    publish: Result<(Publication, Option<RetainingGuard>), Routed>,
+    publish: Result<(Publication, Attempt, Option<RetainingGuard>), Routed>,
     /// Receives the result.
     routed: oneshot::Sender<Routed>,
 }
@@ -145,9 +145,9 @@ impl NodeSession {
     /// Routes a publish and answers its sender.
     async fn route_committed(&self, committed: Committed) -> Option<()> {
         let routed = match committed.publish {
-            Ok((publication, retaining)) => loop {
+            Ok((publication, attempt, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
-                match self.context.router.route(&publication, self.local.epoch) {
+                match self.context.router.route(&publication, attempt, self.local.epoch) {
                     Ok(pending) => match retaining {
                         Some(retaining) => break Routed::Retained(retaining.share(pending), retaining),
                         None => break Routed::Pending(pending),
@@ -194,12 +194,17 @@ impl NodeSession {
         // With a packet id it is stored only after that turned out to be new.
         let mut stored = (message.retain && reservation.is_none()).then(|| store(&publication));
         Box::pin(async move {
+            let mut attempt = Attempt::First;
             match reservation {
                 None | Some(Reservation::New) => {}
                 Some(Reservation::Repeated) => return Some(Committed { publish: Err(Routed::Repeated), routed }),
                 Some(Reservation::Requested(answer)) => match answer.await.ok()? {
                     Outcome::Qos2Begun { number, floor, created_by } => {
                         publication.once = Some(once(&local.client, created_by, number, floor));
+                    }
+                    Outcome::Qos2Repeated { number, floor, created_by } => {
+                        publication.once = Some(once(&local.client, created_by, number, floor));
+                        attempt = Attempt::Repeated;
                     }
                     Outcome::Known(false) => return Some(Committed { publish: Err(Routed::Refused), routed }),
                     // The session is lost.
@@ -218,7 +223,7 @@ impl NodeSession {
                     (index, _) => publication.retained_index = Some(index),
                 }
             }
-            Some(Committed { publish: Ok((publication, retaining)), routed })
+            Some(Committed { publish: Ok((publication, attempt, retaining)), routed })
         })
     }
 

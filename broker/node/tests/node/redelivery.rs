@@ -6,6 +6,7 @@ use std::time::Duration;
 use covey_codec::{PacketId, QoS, ReasonCode};
 use covey_mqtt::session::{Ended, Event, Message, Published, Session, Subscription};
 
+use crate::one_shard;
 use crate::test_cluster::{TestCluster, delivery, filter, message, receive, text, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
@@ -87,6 +88,26 @@ async fn a_qos_2_publish_that_is_repeated_after_a_reconnect_arrives_once_4_3_3_1
         for payload in ["one", "two"] {
             assert_eq!(receive(subscriber).await.0, payload);
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_qos_2_publish_reaches_a_durable_subscription_at_qos_0_once_4_3_3_10() {
+    let cluster = one_shard::single_node().await;
+    until("the versions are known", || cluster.node(0).is_format_level_current()).await;
+    let mut display = cluster.connect(0, "display", 600).await;
+    display.session.subscribe(vec![Subscription { qos: QoS::AtMostOnce, ..filter("jobs/+") }]).await;
+    // The messages of this topic enter the log of the shard, and the others do not.
+    let worker = cluster.connect(0, "worker", 600).await;
+    worker.session.subscribe(vec![exactly_once("jobs/2")]).await;
+    for packet in [1, 2, 1, 2, 3] {
+        let publisher = cluster.connect(0, "publisher", 600).await;
+        let job = Message { qos: QoS::ExactlyOnce, ..message(&format!("jobs/{packet}"), "") };
+        assert_eq!(publisher.session.publish(job, PacketId::new(packet)).await, Published::Accepted);
+        publisher.session.end(BROKEN);
+    }
+    for topic in ["jobs/1", "jobs/2", "jobs/3"] {
+        assert_eq!(delivery(&mut display).await.message.topic.as_str(), topic);
     }
 }
 

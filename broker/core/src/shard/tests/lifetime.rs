@@ -65,6 +65,20 @@ fn a_will_is_published_at_the_end_of_the_session_at_the_latest_3_1_2_8() {
 }
 
 #[test]
+fn a_takeover_ends_a_session_that_was_resumed_with_an_expiry_of_0() {
+    for (level, ends) in [(REPEATED_QOS2 - 1, false), (REPEATED_QOS2, true)] {
+        let (mut shard, _) = with_will(60, 30);
+        shard.apply(Operation::Upgrade { level });
+        let will = shard.state.session_of("c").unwrap().1.profile.will.clone();
+        let Operation::Claim(last) = claim("c", 0, 2) else { unreachable!() };
+        let answer = shard.apply(Operation::Claim(Claim { will, ..last }));
+        assert!(matches!(answer, Outcome::Claimed(Claimed { present: true, .. })), "{answer:?}");
+        assert_eq!(shard.claim("c", 60, 3).present, !ends);
+        assert_eq!(shard.state.wills().count(), usize::from(ends));
+    }
+}
+
+#[test]
 fn a_will_that_was_discarded_is_not_published_at_the_end_of_the_session_3_1_2_10() {
     let (mut shard, owner) = with_will(10, 60);
     shard.apply(end(owner, true));

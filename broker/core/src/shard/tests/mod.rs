@@ -336,7 +336,7 @@ fn any_claim(client: &'static str) -> impl Strategy<Value = Operation> {
 /// Any operation that sets a level or a limit.
 fn any_rule() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        2 => (ORDERED_CLAIMS..=BOUNDED_FILTERS).prop_map(|level| Operation::Upgrade { level }),
+        2 => (ORDERED_CLAIMS..=REPEATED_QOS2).prop_map(|level| Operation::Upgrade { level }),
         1 => (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
         1 => (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
         1 => (0_u64..400).prop_map(|backlogs| Operation::LimitQueues(QueueLimits { backlogs, all: backlogs + 200 })),

@@ -29,6 +29,7 @@ use self::serve::Search;
 use super::link::{Link, LinkSender};
 use super::wire::{Acknowledgement, FromShard, HeldSession, SharedDelivery, ToShard};
 use crate::membership::FormatLevel;
+use crate::publish::Attempt;
 use crate::publish::message::with_retained_index;
 use crate::window::{self, Dropped};
 
@@ -173,7 +174,12 @@ impl ShardClient {
 
     /// Assigns the next number to a message and sends it. The receiver resolves to the outcome, or to an error if
     /// `epoch` is over before there is one.
-    pub(crate) fn enqueue(&self, epoch: NodeEpoch, publication: Publication) -> oneshot::Receiver<Outcome> {
+    pub(crate) fn enqueue(
+        &self,
+        epoch: NodeEpoch,
+        publication: Publication,
+        attempt: Attempt,
+    ) -> oneshot::Receiver<Outcome> {
         let (answer, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if state.epoch != Some(epoch) {
@@ -185,7 +191,9 @@ impl ShardClient {
         let charge = self.window.charge(window::size(&publication));
         let enqueue = Enqueue { sender: SenderSeq { node: self.node, epoch, number, floor }, publication };
         state.waiting.get_or_insert_with(Instant::now);
-        if self.format_level.is_at_least(FormatLevel::PUBLISH_FRAME) {
+        if attempt == Attempt::Repeated {
+            state.send(|| ToShard::Enqueue(enqueue.clone()));
+        } else if self.format_level.is_at_least(FormatLevel::PUBLISH_FRAME) {
             state.send(|| ToShard::Publish(enqueue.clone()));
         } else {
             state.send(|| ToShard::Enqueue(enqueue.clone()));

@@ -127,6 +127,7 @@ impl Leader {
             FormatLevel::BOUNDED_ENTRIES,
             FormatLevel::SWEPT_SUBSCRIPTIONS,
             FormatLevel::BOUNDED_FILTERS,
+            FormatLevel::REPEATED_QOS2,
         ] {
             if term.format_level < level && self.format_level.is_at_least(level) {
                 term.format_level = level;
