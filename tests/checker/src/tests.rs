@@ -43,6 +43,10 @@ fn got(message: MessageId, packet: u16) -> [Event; 1] {
     delivered(received(message, packet))
 }
 
+fn repeated(message: MessageId, qos: QoS) -> [Event; 1] {
+    [Event::Repeated { message, qos }]
+}
+
 #[test]
 fn a_message_that_was_sent_after_the_suback_and_acknowledged_is_owed() {
     let (suback, puback) = (subscribed(SESSION, TOPIC), acknowledged(1, false));
@@ -86,6 +90,25 @@ fn qos_2_reaches_the_application_once() {
 }
 
 #[test]
+fn only_a_publish_that_is_repeated_at_qos_1_arrives_twice() {
+    let displayed = [Event::Displayed { connection: 9, received: Received { qos: QoS::AtMostOnce, ..received(1, 0) } }];
+    for (first, second) in [(got(1, 1), got(1, 2)), (displayed.clone(), displayed)] {
+        violates(&[], &[&first, &repeated(1, QoS::AtLeastOnce), &second]);
+        violates(&["never_twice"], &[&first, &repeated(1, QoS::ExactlyOnce), &second]);
+        violates(&["never_twice"], &[&first, &second]);
+    }
+}
+
+#[test]
+fn a_message_that_was_sent_after_the_unsuback_does_not_arrive() {
+    let unsubscribe = Event::Requested { session: SESSION, filter: TOPIC.into(), subscribe: false };
+    let (unsuback, puback) = ([unsubscribe, Event::Confirmed { session: SESSION }], acknowledged(1, false));
+    violates(&["unsubscribed"], &[&unsuback, &puback, &got(1, 1)]);
+    violates(&[], &[&unsuback[..1], &puback, &unsuback[1..], &got(1, 1)]);
+    violates(&[], &[&unsuback, &puback, &subscribed(SESSION, TOPIC)[..1], &got(1, 1)]);
+}
+
+#[test]
 fn a_connection_that_was_taken_over_changes_nothing_and_is_closed() {
     let (abandoned, closed) = ([Event::Abandoned { connection: 8 }], [Event::Closed { connection: 8 }]);
     violates(&[], &[&abandoned, &closed]);
@@ -97,7 +120,7 @@ fn a_connection_that_was_taken_over_changes_nothing_and_is_closed() {
 #[test]
 fn first_arrivals_are_in_order() {
     let sent = [subscribed(SESSION, TOPIC), acknowledged(1, false), acknowledged(2, false)].concat();
-    violates(&[], &[&sent, &got(1, 1), &got(2, 2), &got(1, 3)]);
+    violates(&[], &[&sent, &got(1, 1), &got(2, 2), &repeated(1, QoS::AtLeastOnce), &got(1, 3)]);
     violates(&["order"], &[&sent, &got(2, 1), &got(1, 2)]);
 }
 
@@ -122,8 +145,7 @@ fn retained_and_live_copies_keep_their_order() {
     violates(&[], &[&stored, &copy(9, 2, false), &copy(10, 1, true)]);
     let late = [delivered(Received { retain: true, ..received(2, 1) }), got(1, 2)].concat();
     violates(&["retained_order"], &[&stored, &late]);
-    let repeated = [Event::Repeated { message: 1, qos: QoS::ExactlyOnce }];
-    violates(&[], &[&stored[..1], &repeated, &stored[1..], &late]);
+    violates(&[], &[&stored[..1], &repeated(1, QoS::ExactlyOnce), &stored[1..], &late]);
 }
 
 #[test]
@@ -153,7 +175,7 @@ fn members_of_a_share_get_a_message_once_without_dup() {
     let [first, again] = [false, true].map(|dup| [Event::SharedDelivered { message: 1, dup }]);
     violates(&[], &[&first, &again]);
     violates(&["shared"], &[&first, &first]);
-    violates(&[], &[&first, &[Event::Repeated { message: 1, qos: QoS::AtLeastOnce }], &first]);
+    violates(&[], &[&first, &repeated(1, QoS::AtLeastOnce), &first]);
 }
 
 #[test]
@@ -246,7 +268,7 @@ fn a_clean_start_leaves_nothing_of_the_former_session() {
     violates(&["clean_start"], &[&clean, &absent, &connected(false, true, Some(&[TOPIC]))]);
     violates(&["clean_start"], &[&clean, &absent, &puback, &got(1, 1)]);
     violates(&["clean_start"], &[&puback, &clean, &absent, &suback, &got(1, 1)]);
-    let again = [Event::Repeated { message: 1, qos: QoS::AtLeastOnce }];
+    let again = repeated(1, QoS::AtLeastOnce);
     violates(&[], &[&puback[..1], &again, &puback[1..], &clean, &absent, &suback, &got(1, 1)]);
     violates(&[], &[&puback, &clean, &absent, &suback, &delivered(Received { retain: true, ..received(1, 1) })]);
 }

@@ -14,6 +14,7 @@ mod session_kept;
 mod shared;
 mod silent;
 mod transient_wills;
+mod unsubscribed;
 mod wills;
 
 use std::collections::BTreeMap;
@@ -45,7 +46,7 @@ pub fn check(events: &[Event], lease: Duration) -> Report {
         ("delivered", delivered::check(events, &owed, &mut judged)),
         ("disconnect", disconnect::check(events, &mut judged)),
         ("dup", dup::check(events, &mut judged)),
-        ("never_twice", never_twice::check(events)),
+        ("never_twice", never_twice::check(events, &mut judged)),
         ("one_owner", one_owner::check(events)),
         ("order", order::check(events, &owed)),
         ("retained", retained::check(events, &mut judged)),
@@ -54,6 +55,7 @@ pub fn check(events: &[Event], lease: Duration) -> Report {
         ("shared", shared::check(events, &mut judged)),
         ("silent", silent::check(events, lease)),
         ("transient_wills", transient_wills::check(events, &mut judged)),
+        ("unsubscribed", unsubscribed::check(events, &mut judged)),
         ("wills", wills::check(events, &mut judged)),
     ];
     let violations = verdicts.into_iter().filter_map(|(name, verdict)| Some(format!("{name}: {}", verdict.err()?)));

@@ -1,5 +1,5 @@
-//! A subscription gets the retained message that was acknowledged last before it, or a newer one. An older retained copy
-//! never follows a newer live one.
+//! A retained copy is not older than the message that was acknowledged last before the session's first request for its topic,
+//! or than a live copy before it. The subscription to [`EVERYTHING`] gets a copy of each topic; no other one is owed any.
 //!
 //! A QoS 1 message that its publisher has repeated may be stored twice, and so after a newer one. One that it has
 //! given up may be stored late.
@@ -36,6 +36,9 @@ pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
                 let (oldest, message) = (oldest.entry((session, &received.topic)).or_default(), received.message);
                 if received.retain {
                     count(judged, "retained copies");
+                    if matches!(session, SessionId::Durable(_)) {
+                        count(judged, "retained copies for durable sessions");
+                    }
                     unread.remove(&received.topic);
                     if message < *oldest && !repeated.contains(&message) {
                         return Err(format!("{session:?} got message {message}, which {oldest} had replaced"));

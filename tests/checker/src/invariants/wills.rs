@@ -1,5 +1,5 @@
 //! The will of a connection is published if the connection has ended, and only then. Those that end with DISCONNECT are left to
-//! `disconnect`.
+//! `disconnect`. A will may arrive before the end is recorded: a client learns late that its node has lost the lease.
 
 use std::collections::BTreeSet;
 

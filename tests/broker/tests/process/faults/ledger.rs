@@ -170,7 +170,10 @@ fn the_ledger_sees_a_message_that_is_lost_or_doubled() {
         for number in repeated {
             ledger.repeat(*number, qos);
         }
-        let outcome = arrivals.iter().zip(1_u16..).try_for_each(|(&(number, dup), packet)| {
+        let outcome = arrivals.iter().zip(1_u16..).try_for_each(|(&(number, dup), new)| {
+            // A redelivery has the packet id of the first arrival.
+            let first = arrivals.iter().zip(1..).find_map(|((other, _), packet)| (*other == number).then_some(packet));
+            let packet = first.filter(|_| dup).unwrap_or(new);
             let message = super::load::numbered("topic", qos, number)?;
             ledger.arrive(session, number, &Publish { dup, packet_id: PacketId::new(packet), ..message }, true)
         });

@@ -88,6 +88,8 @@ fn history(worker: &[Record], publisher: &[Record], offsets: &mut Offsets) -> Re
             "subscribed" => events.append(&mut owed),
             "job" => {
                 let received = received(record, offsets)?;
+                // The publisher's library repeats a PUBLISH without a record, so any job may arrive twice.
+                events.push(Event::Repeated { message: received.message, qos: QoS::AtLeastOnce });
                 events.push(Event::Delivered { session: SESSION, received, is_new: true });
             }
             _ => {}
