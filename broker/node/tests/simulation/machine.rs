@@ -138,9 +138,12 @@ impl Machine {
 
     /// Returns whether the node has started and has a lease by its own clock.
     pub(crate) fn has_lease(&self) -> bool {
-        let Some(process) = &self.process else { return false };
-        process.scheduler.set_boot_time();
-        self.node().is_some_and(Node::has_lease)
+        self.inspect(Node::has_lease).unwrap_or(false)
+    }
+
+    /// Looks at the node by its own clocks; `None` if it has not started.
+    pub(crate) fn inspect<T>(&self, look: impl FnOnce(&Node) -> T) -> Option<T> {
+        self.process.as_ref()?.scheduler.with_clocks(|| self.node().map(look))
     }
 
     /// Returns the token that closes the connections of clients; `None` if no process accepts any.

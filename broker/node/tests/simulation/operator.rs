@@ -147,7 +147,9 @@ impl Operator {
         match gone {
             Some((_, node)) if have_moved(&nodes) => Step::Tell(Change::Leave(node)),
             None if !shrinks => Step::Done,
-            None if are_ready && have_moved(&nodes) && nodes.iter().copied().all(is_settled) => Step::RemovePod,
+            None if are_ready && have_moved(&nodes) && pods.iter().all(|pod| pod.inspect(is_settled) == Some(true)) => {
+                Step::RemovePod
+            }
             _ => Step::Wait,
         }
     }

@@ -106,8 +106,15 @@ impl Scheduler {
         done.recv().unwrap();
     }
 
+    /// Calls `look` with the clocks of this process. By any other clock, what it has just heard may be seconds old.
+    pub(crate) fn with_clocks<T>(&self, look: impl FnOnce() -> T) -> T {
+        self.set_boot_time();
+        let _entered = self.runtime.enter();
+        look()
+    }
+
     /// Makes the clock of leases that of this process.
-    pub(crate) fn set_boot_time(&self) {
+    fn set_boot_time(&self) {
         let time = Duration::from_hours(self.rate.into()) + now() * self.rate / 100;
         BOOT_TIME.store(time.as_micros().try_into().unwrap(), Ordering::Relaxed);
     }

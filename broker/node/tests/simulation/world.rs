@@ -186,10 +186,12 @@ impl World {
 
     fn log_state(&self) {
         tracing::info!(operator = ?self.operator);
-        for node in self.nodes() {
-            for group in node.groups() {
-                tracing::info!(node = %node.id(), %group, status = ?node.group_status(group));
-            }
+        for machine in &self.machines {
+            machine.inspect(|node| {
+                for group in node.groups() {
+                    tracing::info!(node = %node.id(), %group, status = ?node.group_status(group));
+                }
+            });
         }
         for client in self.clients.iter().filter(|client| !client.is_idle()) {
             tracing::info!(?client);
