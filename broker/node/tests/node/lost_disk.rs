@@ -361,3 +361,20 @@ async fn the_second_of_two_members_may_lose_its_disk() {
         assert_eq!([receive(&mut worker).await.0, receive(&mut worker).await.0], ["0", "1"]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_disk_is_replaced_while_the_pods_of_retired_members_are_gone() {
+    let mut cluster = TestCluster::formed(5).await;
+    subscribe_workers(&cluster).await;
+    publish(&cluster.connect(0, "publisher", 0).await.session, 0).await;
+    cluster.nodes[0].as_ref().unwrap().membership.resize(3).await.unwrap();
+    until("every node knows the size", || (0..5).all(|ordinal| cluster.node(ordinal).cluster_size() == Some(3))).await;
+    cluster.settled().await;
+    for ordinal in [4, 3, 1] {
+        cluster.stop(ordinal).await;
+    }
+    cluster.lose_disk(1);
+    cluster.start(1).await;
+    until("the new disk is admitted", || cluster.node(1).is_member()).await;
+    all_arrive(&cluster, 1, 1).await;
+}
