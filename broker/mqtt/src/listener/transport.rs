@@ -68,6 +68,9 @@ impl Refused {
         let is_lost = |error: &io::Error| matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof);
         match self {
             Self::Proxy(error) | Self::Tls(error) if is_lost(error) => Rejected::Lost,
+            Self::WebSocket(error) if matches!(&**error, tungstenite::Error::Io(error) if is_lost(error)) => {
+                Rejected::Lost
+            }
             Self::Tls(_) => Rejected::Tls,
             Self::Proxy(_) | Self::WebSocket(_) => Rejected::BadProtocol,
             Self::Banned(_) => Rejected::Banned,

@@ -206,3 +206,11 @@ async fn a_stream_that_ends_or_is_damaged_at_any_byte_invents_no_packet() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_that_sends_nothing_is_no_violation_of_a_protocol() {
+    for port in Port::with_handshakes() {
+        let counts = port.serve(&conversation(V5), Fault::EndAt(0)).await.counts;
+        assert_eq!(counts, [Count::Rejected(Rejected::Lost)], "{}", port.name);
+    }
+}

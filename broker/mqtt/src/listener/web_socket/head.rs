@@ -9,18 +9,20 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 /// Most bytes of a request, with the cookies of a browser.
 const REQUEST_MAX: usize = 16 * 1024;
 
-/// Returns the request up to its empty line, or less if the stream ends or has no request.
+/// Returns the request up to its empty line, or less if the stream has no request.
 ///
 /// # Errors
-/// Fails if the stream does, or the request is too long.
+/// Fails if the stream fails or ends, or the request is too long.
 pub(super) async fn read<IO: AsyncRead + Unpin>(io: &mut IO) -> io::Result<Vec<u8>> {
     let (mut request, mut io) = (Vec::with_capacity(1024), io.take(REQUEST_MAX as u64));
     while request.len() < REQUEST_MAX {
         let searched = request.len().saturating_sub(2);
-        let has_ended = io.read_buf(&mut request).await? == 0;
+        if io.read_buf(&mut request).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         let is_request = request.iter().zip(b"GET ").all(|(byte, wanted)| byte == wanted);
         let mut new = request.get(searched..).unwrap_or_default().windows(3);
-        if has_ended || !is_request || new.any(|end| matches!(end, b"\n\r\n" | [_, b'\n', b'\n'])) {
+        if !is_request || new.any(|end| matches!(end, b"\n\r\n" | [_, b'\n', b'\n'])) {
             return Ok(request);
         }
     }

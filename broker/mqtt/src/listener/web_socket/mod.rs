@@ -10,9 +10,11 @@ use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use covey_contract::config::WebSocket as Settings;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tokio_tungstenite::tungstenite;
 use tungstenite::handshake::server::{ErrorResponse, Request, Response};
 use tungstenite::http::header::{HeaderValue, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
@@ -25,6 +27,9 @@ const READ: usize = 8 * 1024;
 const CONTROL_MAX: usize = 125;
 /// Longest header of a frame from a client in bytes.
 const HEADER_MAX: usize = 14;
+/// Most frames without data in [`EMPTY_PERIOD`]. The limits of a connection do not see them, and each can cost system calls.
+const EMPTY_MAX: u16 = 1000;
+const EMPTY_PERIOD: Duration = Duration::from_secs(10);
 /// The subprotocol ([MQTT-6.0.0-3]), and that of MQTT 3.1, which libraries still ask for.
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 
@@ -43,6 +48,7 @@ const PONG: u8 = 0xA;
 const NORMAL: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
 const UNSUPPORTED_DATA: u16 = 1003;
+const POLICY_VIOLATION: u16 = 1008;
 
 /// Answers the HTTP request of a client and returns the stream of its MQTT packets.
 ///
@@ -116,6 +122,10 @@ struct Incoming {
     control: Option<(u8, Vec<u8>)>,
     /// Whether the next data frame continues a message.
     continues: bool,
+    /// Whether the last data frame had a payload.
+    had_data: bool,
+    /// Start of the present [`EMPTY_PERIOD`], and the frames without data since then.
+    empty: Option<(Instant, u16)>,
     /// The client has sent a close frame, or a bad one.
     is_closed: bool,
     /// The error for the read that follows the last payload.
@@ -145,6 +155,8 @@ enum Bad {
     Text,
     #[error("websocket frame violates RFC 6455: {0}")]
     Protocol(&'static str),
+    #[error("too many websocket frames without data")]
+    Flood,
 }
 
 impl Bad {
@@ -152,6 +164,7 @@ impl Bad {
         match self {
             Self::Text => UNSUPPORTED_DATA,
             Self::Protocol(_) => PROTOCOL_ERROR,
+            Self::Flood => POLICY_VIOLATION,
         }
     }
 }
@@ -241,7 +254,19 @@ impl Incoming {
             _ => return Err(Bad::Protocol("unknown opcode or extension")),
         }
         self.left = length;
-        Ok(())
+        if self.control.is_some() {
+            return self.count_empty();
+        }
+        let had_data = std::mem::replace(&mut self.had_data, length > 0);
+        // Some libraries end each message with an empty fragment.
+        if length > 0 || had_data { Ok(()) } else { self.count_empty() }
+    }
+
+    fn count_empty(&mut self) -> Result<(), Bad> {
+        self.empty.take_if(|(since, _)| since.elapsed() >= EMPTY_PERIOD);
+        let (_, count) = self.empty.get_or_insert_with(|| (Instant::now(), 0));
+        *count += 1;
+        if *count > EMPTY_MAX { Err(Bad::Flood) } else { Ok(()) }
     }
 
     fn on_control(&mut self, opcode: u8, payload: &[u8], outgoing: &mut Outgoing) {

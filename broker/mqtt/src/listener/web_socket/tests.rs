@@ -208,10 +208,38 @@ async fn the_subprotocol_is_mqtt_where_the_client_offers_it_6_0_0_4() {
 #[tokio::test]
 async fn frames_without_data_leave_time_for_others() {
     let (mut client, far) = duplex(1 << 20);
-    let (pong, data) = ([FINAL | PONG, MASKED, 0, 0, 0, 0], [FINAL | BINARY, MASKED | 1, 0, 0, 0, 0, 7]);
-    client.write_all(&[&pong.repeat(5000)[..], &data].concat()).await.unwrap();
+    let pong = [&[FINAL | PONG, MASKED | 0x70, 0, 0, 0, 0][..], &[0; 0x70]].concat();
+    let data = [FINAL | BINARY, MASKED | 1, 0, 0, 0, 0, 7];
+    client.write_all(&[&pong.repeat(300)[..], &data].concat()).await.unwrap();
     let mut server = WebSocket::new(far);
     let mut buffer = [0; READ];
     assert!(futures::FutureExt::now_or_never(server.read(&mut buffer)).is_none());
     assert_eq!(server.read_u8().await.unwrap(), 7);
+}
+
+/// Reads the byte 7 behind these frames, one byte at a time.
+async fn read_behind(frames: &[u8], server: &mut WebSocket<DuplexStream>, client: &mut DuplexStream) -> io::Result<()> {
+    client.write_all(&[frames, &[FINAL | BINARY, MASKED | 1, 0, 0, 0, 0, 7]].concat()).await?;
+    while server.read_u8().await? != 7 {}
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_frames_without_data_ends_the_connection() {
+    for first in [FINAL | PING, FINAL | PONG, FINAL | BINARY] {
+        let (mut client, far) = duplex(1 << 20);
+        let (mut server, allowed) = (WebSocket::new(far), [first, MASKED, 0, 0, 0, 0].repeat(1000));
+        read_behind(&allowed, &mut server, &mut client).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        read_behind(&allowed, &mut server, &mut client).await.unwrap();
+        let refused = read_behind(&allowed, &mut server, &mut client).await.unwrap_err();
+        assert_eq!((refused.kind(), server.outgoing.status), (io::ErrorKind::InvalidData, Some(1008)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_message_may_end_with_an_empty_fragment() {
+    let (mut client, far) = duplex(1 << 20);
+    let message = [BINARY, MASKED | 1, 0, 0, 0, 0, 1, FINAL | CONTINUATION, MASKED, 0, 0, 0, 0];
+    read_behind(&message.repeat(5000), &mut WebSocket::new(far), &mut client).await.unwrap();
 }
