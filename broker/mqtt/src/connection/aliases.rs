@@ -2,6 +2,7 @@
 //! towards the client.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 
 use covey_codec::packet::Publish;
 use covey_codec::{MqttStr, Packet, ReasonCode};
@@ -69,8 +70,9 @@ impl Aliases {
 
 /// Most aliases that the broker sets towards a client.
 const SENT_MAX: u16 = 32;
-/// Longest topic in bytes that gets an alias, to bound the memory of a connection.
-const TOPIC_MAX: usize = 1024;
+/// Lengths in bytes of the topics that get an alias. In place of a shorter one it could make a packet too large for the client.
+/// The upper end bounds the memory of a connection.
+const TOPIC_LENGTHS: RangeInclusive<usize> = 4..=1024;
 
 /// Aliases that the broker has set towards a client. The first topics of a connection get them.
 #[derive(Debug)]
@@ -96,7 +98,7 @@ impl SentAliases {
             return false;
         }
         let next = u16::try_from(self.topics.len() + 1).unwrap_or(u16::MAX);
-        let is_new = next <= self.maximum && publish.topic.len() <= TOPIC_MAX;
+        let is_new = next <= self.maximum && TOPIC_LENGTHS.contains(&publish.topic.len());
         publish.properties.topic_alias = is_new.then_some(next);
         is_new
     }

@@ -33,11 +33,13 @@ pub(super) struct Deliveries {
     waiting: VecDeque<Box<Delivery>>,
     /// Receive Maximum of the client ([MQTT-3.3.4-9]).
     receive_maximum: u16,
+    /// Whether the session may have deliveries of an earlier connection.
+    is_resumed: bool,
 }
 
 impl Deliveries {
-    pub(super) fn new(receive_maximum: u16) -> Self {
-        Self { stages: BTreeMap::new(), waiting: VecDeque::new(), receive_maximum }
+    pub(super) fn new(receive_maximum: u16, is_resumed: bool) -> Self {
+        Self { stages: BTreeMap::new(), waiting: VecDeque::new(), receive_maximum, is_resumed }
     }
 
     /// Returns the delivery if it may be sent now. Otherwise it is kept for [`next`](Self::next).
@@ -56,6 +58,12 @@ impl Deliveries {
 
     pub(super) fn has_unacknowledged(&self) -> bool {
         !self.stages.is_empty()
+    }
+
+    /// Returns whether a PUBREC gets its PUBREL. One for a PUBLISH of an earlier connection does not, because that PUBLISH must
+    /// not be sent again after a PUBREL ([MQTT-4.3.3-6]). The client repeats its PUBREC when the PUBLISH comes.
+    pub(super) fn may_release(&self, id: PacketId) -> bool {
+        !self.is_resumed || self.stages.contains_key(&id)
     }
 
     fn has_room(&self) -> bool {

@@ -66,7 +66,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
         if let Err(denied) = self.principal.may_publish(&self.client_id, &topic, qos, retain) {
             self.log_denial("publish", &topic, &denied);
-            return self.deny_publish(qos, packet_id, denied);
+            return self.deny_publish(qos, packet_id, dup, denied);
         }
         let size = size + properties.user_properties.len() * size_of::<(MqttStr, MqttStr)>();
         let message = Message { topic, payload, qos, retain, properties };
@@ -110,11 +110,18 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     /// Refuses one publish. MQTT 3.1.1 and QoS 0 have no packet for a refusal, so the connection is closed instead, unless the
     /// rule asks to ignore the denial. MQTT 3.1.1 then gets a positive acknowledgement ([MQTT-3.3.5-2] of that version).
-    fn deny_publish(&mut self, qos: QoS, packet_id: Option<PacketId>, denied: Denied) -> Result<(), Ending> {
+    fn deny_publish(&mut self, qos: QoS, packet_id: Option<PacketId>, dup: bool, denied: Denied) -> Result<(), Ending> {
         self.context.observer().publish_denied();
         let reply = match (packet_id, denied.on_denial) {
             (Some(id), None | Some(OnDenial::Ignore)) if self.version == ProtocolVersion::V5 => {
-                Reply::Denied(id, qos, denied)
+                let reply = Reply::Denied(id, qos, denied);
+                if dup && qos == QoS::ExactlyOnce {
+                    // The first attempt may have reserved the packet id, and no PUBREL follows a refusal ([MQTT-4.3.3-9]).
+                    let released = self.session.release(id).map(|_| reply);
+                    self.replies.push(Order::Publish, exchange_bytes(&self.client_id), released);
+                    return Ok(());
+                }
+                reply
             }
             (Some(id), Some(OnDenial::Ignore)) => acknowledgement(qos)(id, ReasonCode::Success),
             (None, Some(OnDenial::Ignore)) => return Ok(()),
@@ -145,7 +152,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.deliver_waiting();
             return Ok(());
         }
-        self.release_delivery(id);
+        if self.deliveries.may_release(id) {
+            self.release_delivery(id);
+        }
         Ok(())
     }
 

@@ -181,7 +181,7 @@ enum Wake {
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn new(parts: Parts<N, G>, input: Input, output: Output, context: Arc<Context<N, G>>) -> Box<Self> {
-        let (mut filters, checks_deliveries) = (Filters::default(), parts.is_resumed);
+        let mut filters = Filters::default();
         parts.filters.into_iter().for_each(|filter| filters.insert(filter, QoS::AtMostOnce));
         Box::new(Self {
             aliases: Aliases::new(context.limits.topic_alias_maximum),
@@ -197,7 +197,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             output,
             replies: Replies::default(),
             packet_ids: PacketIds::default(),
-            deliveries: Deliveries::new(parts.accepts.receive_maximum),
+            deliveries: Deliveries::new(parts.accepts.receive_maximum, parts.is_resumed),
             filters,
             checks: Checks::default(),
             input,
@@ -207,7 +207,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             stalled: None,
             is_out_of_room: false,
             wants_reasons: parts.accepts.reasons,
-            checks_deliveries,
+            checks_deliveries: parts.is_resumed,
             denials: 0,
             will: parts.will,
             revision: parts.revision,

@@ -4,7 +4,7 @@ use covey_codec::packet::{Ack, AckProperties, Connect, Publish, PublishPropertie
 use covey_codec::{Packet, QoS, ReasonCode};
 
 use super::client::{connect, id, publish, subscribe, text};
-use super::deliver::delivery;
+use super::deliver::{delivery, to_topic};
 use super::fake::Count;
 use super::{Bench, SECOND, V5};
 use crate::connection::Rejected;
@@ -86,9 +86,9 @@ async fn topic_aliases_end_with_their_connection_3_3_2_7() {
         let mut request = connect(V5);
         request.properties.topic_alias_maximum = Some(1);
         let mut client = bench.connect_with(request).await;
-        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 0))).await;
+        bench.fake.tell(to_topic("jobs", 0)).await;
         let Packet::Publish(arrived) = client.recv().await else { panic!("no message") };
-        assert_eq!((&*arrived.topic, arrived.properties.topic_alias), ("t", Some(1)));
+        assert_eq!((&*arrived.topic, arrived.properties.topic_alias), ("jobs", Some(1)));
         if is_first {
             client.send_all([aliased("t"), aliased("")]).await;
             client.ping().await;
@@ -96,5 +96,18 @@ async fn topic_aliases_end_with_their_connection_3_3_2_7() {
             client.send(aliased("")).await;
             client.expect_end(ReasonCode::ProtocolError).await;
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_alias_never_makes_a_message_too_large() {
+    let bench = Bench::new();
+    let mut request = connect(V5);
+    (request.properties.topic_alias_maximum, request.properties.maximum_packet_size) = (Some(1), Some(100));
+    let mut client = bench.connect_with(request).await;
+    // A PUBLISH to `t` has 2 bytes of header, 3 of topic, 2 of packet id and 1 of property length.
+    for (packet, length) in [(1, 0), (2, 92)] {
+        bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(packet), length))).await;
+        assert!(matches!(client.recv().await, Packet::Publish(publish) if publish.payload.len() == length));
     }
 }

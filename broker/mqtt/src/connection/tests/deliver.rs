@@ -17,6 +17,13 @@ pub(super) fn delivery(qos: QoS, packet_id: Option<u16>, length: usize) -> Box<D
     Box::new(Delivery { packet_id: packet_id.map(id), ..Delivery::new(message, Vec::new()) })
 }
 
+/// Returns a delivery at QoS 0 with this many bytes of payload.
+pub(super) fn to_topic(topic: &str, length: usize) -> Event {
+    let mut told = delivery(QoS::AtMostOnce, None, length);
+    told.message.topic = text(topic);
+    Event::Deliver(told)
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_message_arrives_with_the_id_and_flags_that_the_session_gave() {
     for version in BOTH {
@@ -111,21 +118,19 @@ async fn a_topic_is_sent_once_to_a_client_that_accepts_aliases_3_3_2_3_4() {
     request.properties.maximum_packet_size = Some(100);
     let mut client = bench.connect_with(request).await;
     let mut send = async |topic: &str, length: usize| {
-        let mut told = delivery(QoS::AtMostOnce, None, length);
-        told.message.topic = text(topic);
-        bench.fake.tell(Event::Deliver(told)).await;
+        bench.fake.tell(to_topic(topic, length)).await;
         match client.recv().await {
             Packet::Publish(publish) => (publish.topic.to_string(), publish.properties.topic_alias),
             other => panic!("{other:?}"),
         }
     };
     // With the alias it would have 102 bytes.
-    assert_eq!(send("t", 94).await, ("t".into(), None));
-    assert_eq!(send("t", 1).await, ("t".into(), Some(1)));
-    assert_eq!(send("t", 1).await, (String::new(), Some(1)));
+    assert_eq!(send("jobs", 91).await, ("jobs".into(), None));
+    assert_eq!(send("jobs", 1).await, ("jobs".into(), Some(1)));
+    assert_eq!(send("jobs", 1).await, (String::new(), Some(1)));
     assert_eq!(send("other", 1).await, ("other".into(), None));
     let mut plain = bench.connect(V5).await;
-    bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 1))).await;
+    bench.fake.tell(to_topic("jobs", 1)).await;
     let Packet::Publish(publish) = plain.recv().await else { panic!("no message") };
     assert_eq!(publish.properties.topic_alias, None);
 }
@@ -275,6 +280,19 @@ async fn a_pubrec_with_an_unknown_id_gets_pubrel_0x92_3_6_2_1() {
         let code = if version == V5 { ReasonCode::PacketIdentifierNotFound } else { ReasonCode::Success };
         client.expect_ack(Packet::PubRel, 3, code).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pubrec_that_comes_before_the_redelivery_gets_no_pubrel_4_3_3_6() {
+    let bench = Bench::new();
+    bench.fake.set(|state| state.present = true);
+    let mut client = bench.connect_with(Connect { clean_start: false, ..connect(V5) }).await;
+    client.send(Packet::PubRec(Ack::success(id(3)))).await;
+    client.expect_silence(SECOND).await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::ExactlyOnce, Some(3), 0))).await;
+    assert!(matches!(client.recv().await, Packet::Publish(_)));
+    client.send(Packet::PubRec(Ack::success(id(3)))).await;
+    client.expect_ack(Packet::PubRel, 3, ReasonCode::Success).await;
 }
 
 #[tokio::test(start_paused = true)]

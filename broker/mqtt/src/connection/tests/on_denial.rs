@@ -5,7 +5,7 @@ use covey_codec::{Packet, QoS, ReasonCode};
 
 use super::client::{id, publish, subscribe, text};
 use super::fake::{Call, Count};
-use super::{BOTH, Bench, V5};
+use super::{BOTH, Bench, SECOND, V5};
 
 fn denying(topic: &str) -> Bench {
     let bench = Bench::new();
@@ -44,6 +44,18 @@ async fn an_ignored_denial_drops_the_message_and_keeps_the_connection() {
         assert!(!has_passed(&bench));
         assert_eq!(bench.counts.all().iter().filter(|count| **count == Count::PublishDenied).count(), 4);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_qos_2_publish_that_is_denied_frees_its_packet_id_before_the_pubrec_4_3_3_9() {
+    let bench = denying("denied");
+    let mut client = bench.connect(V5).await;
+    bench.fake.set(|state| state.hold = true);
+    client.send(Packet::Publish(Publish { topic: text("denied"), dup: true, ..publish(QoS::ExactlyOnce, 7) })).await;
+    client.expect_silence(SECOND).await;
+    assert_eq!(bench.fake.calls(), [Call::Release(id(7))]);
+    bench.fake.complete(0);
+    client.expect_ack(Packet::PubRec, 7, ReasonCode::NotAuthorized).await;
 }
 
 #[tokio::test(start_paused = true)]
