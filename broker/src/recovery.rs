@@ -84,6 +84,9 @@ pub struct Survey {
     pub serves: bool,
     /// Number of members of the cluster.
     pub members: u64,
+    /// Number of groups of which the node reports no replica. It is no obstacle: the broker may be starting, and its log may have
+    /// entries of a group before it is a member.
+    pub missing_groups: usize,
     /// Disks of the other nodes, by name.
     pub others: BTreeMap<String, Disk>,
 }
@@ -106,7 +109,7 @@ impl Survey {
             match disk {
                 Disk::Member => obstacles.push(format!(
                     "{other} has a disk of this cluster: with {name} it is a majority, and nothing is lost once they reach each \
-                     other"
+                     other, unless that disk has just replaced a lost one (docs/recovery.md)"
                 )),
                 Disk::Unknown if !lost.contains(other) => obstacles.push(format!(
                     "{other} does not answer: wait for it, or add --lost {other} if its disk is lost for good"
@@ -153,7 +156,9 @@ pub async fn survey(config: &Config, name: &str) -> Result<Survey, Error> {
     let others = join_all(disks).await.into_iter().collect();
     let (serves, members) =
         (value(&text, "mqtt_broker_ready") == 1, value(&text, "mqtt_broker_cluster_members_configured"));
-    Ok(Survey { name: name.to_owned(), node: marker.node_id, cluster, serves, members, others })
+    // Besides the shards there are the meta group and the retained group.
+    let missing_groups = (usize::from(config.cluster.shards) + 2).saturating_sub(groups_with_a_term(&text));
+    Ok(Survey { name: name.to_owned(), node: marker.node_id, cluster, serves, members, missing_groups, others })
 }
 
 async fn greet(channel: Channel, hello: HelloRequest) -> Result<HelloReply, tonic::Status> {
@@ -192,6 +197,11 @@ fn value(metrics: &str, name: &str) -> u64 {
     values.find_map(|value| value.parse().ok()).unwrap_or_default()
 }
 
+/// Returns the number of groups that a node holds, and in which it has heard of a leader or a candidate.
+fn groups_with_a_term(metrics: &str) -> usize {
+    metrics.lines().filter(|line| line.starts_with("mqtt_broker_raft_term{") && !line.ends_with(" 0")).count()
+}
+
 /// Asks the broker with this disk to continue the cluster alone after its next start. Returns the process id of the broker, as
 /// in its own container.
 ///
@@ -228,7 +238,7 @@ mod tests {
     fn survey(others: [Disk; 2]) -> Survey {
         let others = ["prod-0", "prod-1"].map(String::from).into_iter().zip(others).collect();
         let (name, node, cluster) = ("prod-2".to_owned(), NodeId::new(7), Uuid::nil());
-        Survey { name, node, cluster, serves: false, members: 3, others }
+        Survey { name, node, cluster, serves: false, members: 3, missing_groups: 0, others }
     }
 
     #[test]
@@ -250,6 +260,12 @@ mod tests {
         assert_eq!(larger.obstacles(&lost).len(), 1);
         let serving = Survey { serves: true, ..survey([Disk::Unknown, Disk::Unknown]) };
         assert!(serving.obstacles(&lost)[0].contains("nothing is to be recovered"));
+    }
+
+    #[test]
+    fn a_group_without_a_term_has_no_replica() {
+        let terms = "mqtt_broker_raft_term{group=\"meta\"} 10\nmqtt_broker_raft_term{group=\"retained\"} 0\n";
+        assert_eq!(groups_with_a_term(terms), 1);
     }
 
     #[test]

@@ -86,21 +86,26 @@ async fn run(command: Command, logging: Logging) -> anyhow::Result<ExitCode> {
     // All parts of the process use the same TLS provider.
     let installed = rustls::crypto::aws_lc_rs::default_provider().install_default();
     installed.map_err(|_| anyhow::anyhow!("failed to install the TLS provider"))?;
-    let shutdown = CancellationToken::new();
-    tokio::spawn(cancel_on_signal(shutdown.clone()));
     match command {
-        Command::Bench(arguments) => return bench::run(arguments, shutdown).await,
-        Command::Broker(arguments) => broker::run(arguments, logging, shutdown).await?,
+        Command::Bench(arguments) => return bench::run(arguments, shutdown_on_signal()).await,
+        Command::Broker(arguments) => broker::run(arguments, logging, shutdown_on_signal()).await?,
         Command::CanI(arguments) => return can_i::run(arguments).await,
         Command::CheckOperator(arguments) => check_operator::run(arguments).await?,
         Command::Denials(arguments) => denials::run(arguments).await?,
         Command::Import(arguments) => return import::run(&arguments),
-        Command::Local(arguments) => local::run(arguments, shutdown).await?,
-        Command::Operator(arguments) => operator::run(*arguments, shutdown).await?,
+        Command::Local(arguments) => local::run(arguments, shutdown_on_signal()).await?,
+        Command::Operator(arguments) => operator::run(*arguments, shutdown_on_signal()).await?,
         Command::Recover(arguments) => recover::run(arguments).await?,
         Command::Replay(arguments) => return replay::run(arguments).await,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns a token that SIGINT and SIGTERM cancel. From now on they no longer end the process, so the caller must watch it.
+fn shutdown_on_signal() -> CancellationToken {
+    let shutdown = CancellationToken::new();
+    tokio::spawn(cancel_on_signal(shutdown.clone()));
+    shutdown
 }
 
 async fn cancel_on_signal(shutdown: CancellationToken) {

@@ -8,6 +8,7 @@ use covey_broker::recovery::{self, Disk, Survey};
 use covey_contract::config::Config;
 use covey_contract::names;
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Arguments of `covey recover`.
 #[derive(Debug, clap::Args)]
@@ -33,11 +34,21 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(describe(&survey).as_bytes())?;
     let obstacles = survey.obstacles(&arguments.lost);
+    if survey.missing_groups > 0 {
+        let Survey { name, missing_groups, .. } = &survey;
+        writeln!(
+            out,
+            "\nWarning: {name} reports no replica of {missing_groups} groups. If it is still starting, ask again later. If its disk \
+             had not caught up, a recovery can fail: its log then says \"failed to recover the cluster\"."
+        )?;
+    }
     anyhow::ensure!(obstacles.is_empty(), "nothing was changed: {}", obstacles.join("; "));
     if !arguments.yes {
         writeln!(out, "\nNothing was changed. Repeat the command with --yes to recover.")?;
         return Ok(());
     }
+    // From here on no signal ends this process. A request without the restart would be carried out at some later start.
+    let _handlers = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
     let broker = recovery::request(&config, &survey)?;
     let broker = i32::try_from(broker).ok().and_then(Pid::from_raw).context("the broker has no process id")?;
     kill_process(broker, Signal::TERM)

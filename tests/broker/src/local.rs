@@ -303,7 +303,11 @@ fn text(value: &Value, pointer: &str) -> String {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-fn signal(pid: u32, signal: Signal) -> Result<()> {
+/// Sends a signal to a process.
+///
+/// # Errors
+/// Fails if there is no such process.
+pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     let Some(pid) = Pid::from_raw(i32::try_from(pid)?) else { bail!("not a process id") };
     Ok(kill_process(pid, signal)?)
 }

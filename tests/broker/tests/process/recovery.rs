@@ -1,12 +1,18 @@
 //! Two of three disks are lost: `covey recover` continues the cluster with the third.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use covey_tests::client::Client;
-use covey_tests::local::{Local, free_port, run};
+use covey_tests::local::{Local, binary, free_port, run, signal};
 use covey_tests::{Result, wait};
+use rustix::process::Signal;
+use tokio::net::unix::pipe;
+use tokio::process::Command;
+use tokio::time::timeout;
 
 use super::crash::{publish_all, receive_all, worker_and_dispatcher};
 use super::{folder, quickstart};
@@ -64,7 +70,7 @@ async fn two_of_three_disks_are_lost_and_the_third_continues_the_cluster() -> Re
     };
     wait::until("both brokers run with empty disks, and none serves", LIMIT, both_are_empty).await?;
     let (recovered, said) = recover(&["--yes"]).await?;
-    assert!(recovered, "{said}");
+    assert!(recovered && !said.contains("Warning"), "{said}");
 
     publish_all(local.addresses(), dispatcher, 100..110).await?;
     let (arrivals, lost) = receive_all(&local.addresses(), &worker, 110).await?;
@@ -74,4 +80,21 @@ async fn two_of_three_disks_are_lost_and_the_third_continues_the_cluster() -> Re
         Client::admitted(&address, &worker).await?;
     }
     local.stop().await
+}
+
+#[tokio::test]
+async fn a_signal_ends_a_recovery_before_it_is_requested() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let config = folder.path().join("broker.yaml");
+    assert!(Command::new("mkfifo").arg(&config).status().await?.success());
+    let mut command = Command::new(binary()?);
+    command.args(["recover", "--yes", "--name", "prod-2", "--config"]).arg(&config);
+    let mut recover = command.kill_on_drop(true).spawn()?;
+    // The pipe opens when the command reads its configuration, for which it then waits.
+    let open = async || pipe::OpenOptions::new().open_sender(&config).ok();
+    let _pipe = wait::until("the command runs", LIMIT, open).await?;
+    signal(recover.id().context("the command has ended")?, Signal::TERM)?;
+    let ended = timeout(Duration::from_secs(10), recover.wait()).await.context("the command goes on")??;
+    assert_eq!(ended.signal(), Some(Signal::TERM.as_raw()));
+    Ok(())
 }
