@@ -111,6 +111,8 @@ pub(crate) fn read(files: &[PathBuf], texts: &[String]) -> Result<Manifests, Err
         // The defaults admit 1,024 documents, and each user can have two.
         let options = serde_saphyr::options! {
             budget: serde_saphyr::budget! { max_documents: 100_000, max_nodes: 10_000_000, max_events: 20_000_000 },
+            // The lines around an error may hold a password.
+            with_snippet: false,
         };
         let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
             .map_err(|error| Error::Yaml { path: path.clone(), problem: error.to_string() })?;
@@ -169,6 +171,13 @@ fn insert<T: DeserializeOwned + kube::Resource>(
 ) -> Result<(), Error> {
     let mut object: T = match serde_json::from_value(document) {
         Ok(object) => object,
+        // The error would quote the value.
+        Err(_) if what.starts_with("Secret ") => {
+            problems.push(format!(
+                "{what}: a field is not valid; values of stringData must be texts in quotes, those of data base64"
+            ));
+            return Ok(());
+        }
         Err(error) => {
             problems.push(format!("{what}: {error}"));
             return Ok(());
@@ -326,6 +335,15 @@ mod tests {
         let manifests = parse(&format!("{CLUSTER}{secret}")).unwrap();
         let data = manifests.secrets_in("default")["s"].data.clone().unwrap();
         assert_eq!(data["pin"].0, b"1234");
+    }
+
+    #[test]
+    fn an_error_in_a_secret_does_not_quote_its_values() {
+        for values in ["{pin: 987654}", "{pin: \"987654\"}}", "\n  pin: \"987654\"\n b: ["] {
+            let secret = format!("---\napiVersion: v1\nkind: Secret\nmetadata: {{name: s}}\nstringData: {values}\n");
+            let said = refused(&format!("{CLUSTER}{secret}"));
+            assert!(!said.contains("987654"), "{said}");
+        }
     }
 
     #[test]

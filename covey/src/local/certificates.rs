@@ -39,7 +39,7 @@ fn jwt_folder(cluster: &Path) -> PathBuf {
     cluster.join("jwt")
 }
 
-/// Writes what has changed. What is not in the manifests stays as it is; the broker says what is missing.
+/// Writes what has changed. The files of a Secret that is not in the manifests stay; the broker says what is missing.
 pub(super) fn write(
     cluster: &Path,
     wanted: &ValidatedCluster,
@@ -66,15 +66,34 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Writes keys of a Secret to files, each with its name there.
+/// Writes keys of a Secret to files, each with its name there. Removes the file of a key that the Secret lacks, as a kubelet does.
 fn copy(secret: Option<&Secret>, keys: &[(&str, &str)], folder: &Path) -> Result<(), Error> {
     directory::make(folder)?;
-    let data = secret.and_then(|secret| secret.data.as_ref());
+    let Some(data) = secret.and_then(|secret| secret.data.as_ref()) else { return Ok(()) };
     for (key, file) in keys {
-        let (Some(bytes), path) = (data.and_then(|data| data.get(*key)), folder.join(file)) else { continue };
-        if directory::read(&path)?.as_ref() != Some(&bytes.0) {
-            directory::write(&path, &bytes.0)?;
+        let path = folder.join(file);
+        match (data.get(*key), directory::read(&path)?) {
+            (Some(bytes), present) if present.as_ref() != Some(&bytes.0) => directory::write(&path, &bytes.0)?,
+            (None, Some(_)) => std::fs::remove_file(&path).map_err(directory::io_error("remove", &path))?,
+            _ => {}
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::ByteString;
+
+    use super::*;
+
+    #[test]
+    fn a_key_that_is_removed_from_its_secret_is_removed_from_the_folder() {
+        let (folder, keys) = (tempfile::tempdir().unwrap(), [("old", "old"), ("new", "new")]);
+        let with = |key: &str| Secret { data: Some([(key.into(), ByteString(vec![1]))].into()), ..Secret::default() };
+        for secret in [Some(with("old")), Some(with("new")), None] {
+            copy(secret.as_ref(), &keys, folder.path()).unwrap();
+        }
+        assert_eq!(keys.map(|(_, file)| folder.path().join(file).exists()), [false, true]);
+    }
 }

@@ -155,11 +155,12 @@ impl Cluster {
     /// Applies a changed manifest.
     pub(super) fn update(&mut self, key: &Key, manifests: &Manifests, manifest: &MqttCluster) -> Result<(), Error> {
         let wanted = validated(key, manifest, self.entrance, &self.state)?;
+        // Before any user is deleted: a change that is refused changes nothing.
+        ports::check_clients(&wanted.listeners, self.wanted.replicas..wanted.replicas)?;
         self.take_secrets(key, manifests, &wanted)?;
         if wanted == self.wanted {
             return Ok(());
         }
-        ports::check_clients(&wanted.listeners, self.wanted.replicas..wanted.replicas)?;
         let grows = wanted.replicas > self.wanted.replicas;
         let same = ValidatedCluster { replicas: wanted.replicas, ..self.wanted.clone() };
         let hot = ValidatedCluster {

@@ -142,6 +142,12 @@ impl Local {
             // An editor may remove a file before it writes the new one.
             Ok(_) | Err(_) => return,
         };
+        // `command > file` empties the file first. Its users would be deleted, and come back with other passwords.
+        if let Some((file, _)) = self.arguments.files.iter().zip(&texts).find(|(_, text)| text.is_empty()) {
+            tracing::error!(file = %file.display(), "file is empty, the running clusters are not changed; write a comment into it");
+            self.texts = texts;
+            return;
+        }
         match manifest::read(&self.arguments.files, &texts) {
             Ok(manifests) => self.take(&manifests),
             Err(error) => tracing::error!(%error, "changed files are invalid, the running clusters are not changed"),
