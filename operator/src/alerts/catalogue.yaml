@@ -1038,7 +1038,7 @@ alerts:
   - raise `proxy.replicas`, which disconnects nobody
   - or raise `proxy.resources.limits.memory`, which replaces the pods of HAProxy
   avoid: Do not delete the pod; the others may have no room for its clients.
-  clients: Nothing yet. At the limit new connections are closed without an answer.
+  clients: Nothing yet. From seven eighths on, new connections of addresses that have many are closed without an answer; at the limit all are.
   resolved: The ratio is below the threshold. Clients move to new pods only when they reconnect.
 - name: MqttOperatorDown
   group: operator

@@ -22,6 +22,8 @@ const RELOADS: u32 = 8;
 const RESERVE: u64 = 32;
 /// Most connections of one address to the port of probes and metrics.
 const RESERVE_OF_ONE: u64 = 8;
+/// Most connections of one address to a listener, while less than an eighth of all connections is free.
+const FEW: u64 = 16;
 
 /// Where HAProxy runs, and where its files are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,17 +99,26 @@ impl ProxySite {
             bind = format!("{bind} ssl crt '{file}' {TLS}");
         }
         let trusted = proxies.iter().map(Block::to_string).collect::<Vec<_>>().join(" ");
-        let trusted = match trusted.as_str() {
-            "" => String::new(),
-            trusted => format!("  tcp-request connection expect-proxy layer4 if {{ src {trusted} }}\n"),
+        // A proxy has the clients of many addresses.
+        let (unless_trusted, trusted) = match trusted.as_str() {
+            "" => (String::new(), String::new()),
+            trusted => (
+                format!(" !{{ src {trusted} }}"),
+                format!("  tcp-request connection expect-proxy layer4 if {{ src {trusted} }}\n"),
+            ),
         };
         let (client_id, most) = (if is_sticky { READ_CLIENT_ID } else { "" }, proxy.max_connections);
+        let crowded = most - most / 8;
         format!(
             "
 frontend {name}
   bind {bind}
   tcp-request connection track-sc0 ipv6(::) table {PROXY_METRICS}
   tcp-request connection reject if {{ sc0_conn_cur gt {most} }}
+  # The last eighth is for addresses with few connections. No broker sees a socket that is silent before its handshake.
+  stick-table type ipv6 size {most} expire 1s store conn_cur
+  tcp-request connection track-sc1 src,ipmask(32,64)
+  tcp-request connection reject if {{ sc0_conn_cur gt {crowded} }} {{ sc1_conn_cur gt {FEW} }}{unless_trusted}
 {trusted}{client_id}  default_backend {name}
 "
         )

@@ -260,6 +260,25 @@ async fn a_full_haproxy_answers_probes_and_closes_silent_sockets() -> Result<()>
 }
 
 #[tokio::test]
+async fn silent_sockets_of_one_address_leave_room_in_haproxy_for_other_addresses() -> Result<()> {
+    let folder = folder().await?;
+    // The sockets wait for a header, as they would for their TLS handshake.
+    let waits = "tcp-request connection expect-proxy layer4 if { src 127.0.0.1 }\n  default_backend";
+    let bounds = [("gt 32768", "gt 24"), ("gt 28672", "gt 21"), (" 20s\n", " 1h\n"), ("default_backend", waits)];
+    let pod = Pod::start(folder.path(), &bounds).await?;
+    let mut silent = vec![];
+    for _ in 0..45 {
+        silent.extend(TcpStream::connect(&pod.address).await);
+    }
+    // The request for the metrics is one of them.
+    let is_crowded =
+        async || (metric(pod.http, "haproxy_process_current_connections").await.ok()? == [22.0]).then_some(());
+    wait::until("the address has what it may have", SOON, is_crowded).await?;
+    let other = Options { from: Some([127, 0, 0, 2].into()), ..Options::nobody("other") };
+    Client::admitted(&pod.address, &other).await.map(drop)
+}
+
+#[tokio::test]
 async fn idle_sockets_on_the_http_port_of_haproxy_keep_neither_probes_nor_clients_out() -> Result<()> {
     let folder = folder().await?;
     // No timeout makes room while the test runs.
