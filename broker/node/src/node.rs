@@ -249,8 +249,9 @@ impl Node {
     }
 
     /// Groups whose elected leader this node is, also if no majority follows it now. Only the leader can report on the voters.
+    /// A leader that has handed over and was removed never learns of its successor, so only the groups that it holds count.
     fn groups_elected_for(&self) -> impl Iterator<Item = GroupId> {
-        self.groups().filter(|group| self.leader_of(*group) == Some(self.id))
+        self.groups_held().filter(|group| self.leader_of(*group) == Some(self.id))
     }
 
     pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
