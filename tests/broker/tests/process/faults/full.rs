@@ -207,7 +207,11 @@ async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
         let volume = cluster.volume(broker)?;
         let abandoned = volume.join("rows/g3-99");
         std::fs::create_dir(&abandoned)?;
-        std::fs::rename(volume.join("spare"), abandoned.join("table"))?;
+        match std::fs::rename(volume.join("spare"), abandoned.join("table")) {
+            // A checkpoint may have ended the broker already, and its next start deletes the file.
+            Err(_) if cluster.has_said(broker, "No space left") => {}
+            renamed => renamed?,
+        }
     }
     backlog.publish().await;
     // Each CONNECT is an entry of the log, which no reserve refuses.
