@@ -33,7 +33,7 @@ pub(super) struct Deliveries {
     waiting: VecDeque<Box<Delivery>>,
     /// Receive Maximum of the client ([MQTT-3.3.4-9]).
     receive_maximum: u16,
-    /// Whether the session may have deliveries of an earlier connection.
+    /// True if the session was resumed, so that it may have deliveries of an earlier connection.
     is_resumed: bool,
 }
 

@@ -44,7 +44,7 @@ pub(crate) enum Unrouted {
     NoRoom(Budget),
 }
 
-/// Whether a message may have been routed before.
+/// Distinguishes a new message from one that may have been routed before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Attempt {
     /// Every receiver gets it.

@@ -122,7 +122,7 @@ struct Incoming {
     control: Option<(u8, Vec<u8>)>,
     /// Whether the next data frame continues a message.
     continues: bool,
-    /// Whether the last data frame had a payload.
+    /// True if the last data frame had a payload.
     had_data: bool,
     /// Start of the present [`EMPTY_PERIOD`], and the frames without data since then.
     empty: Option<(Instant, u16)>,
