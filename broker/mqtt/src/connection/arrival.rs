@@ -3,17 +3,18 @@
 //! Sockets whose clients are not admitted yet have a bounded number of places, apart from the clients: strangers who say
 //! nothing keep no client out that is connected, and a few addresses cannot take the places of all others.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use covey_contract::rate::network;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::listener::certificate::ClientCertificate;
 
-/// One address may take the places divided by this.
+/// One address may take the places divided by this. So may all sockets whose address is still unknown.
 const SHARE: usize = 2;
 /// The places divided by this are kept for addresses that have fewer than [`FEW`].
 const KEPT: usize = 4;
@@ -72,11 +73,15 @@ impl Drop for CountedClient {
 #[derive(Debug, Clone)]
 pub(crate) struct Places(Arc<Mutex<Taken>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Taken {
     free: usize,
     all: usize,
     by_source: HashMap<IpAddr, usize>,
+    /// Sockets that wait for a PROXY header, by the order of their arrival. Dropping a sender displaces its socket.
+    anonymous: BTreeMap<u64, oneshot::Sender<()>>,
+    /// Number of sockets that were ever in `anonymous`.
+    arrivals: u64,
 }
 
 impl Taken {
@@ -94,7 +99,7 @@ impl Taken {
 
 impl Places {
     pub(super) fn new(places: usize) -> Self {
-        Self(Arc::new(Mutex::new(Taken { free: places, all: places, by_source: HashMap::new() })))
+        Self(Arc::new(Mutex::new(Taken { free: places, all: places, ..Taken::default() })))
     }
 
     /// Takes a place, or returns `None` if there is none for this address. Without an address only the total counts.
@@ -118,6 +123,16 @@ pub(crate) struct Place {
 }
 
 impl Place {
+    /// Counts the socket as waiting for its PROXY header. Resolves when too many do so and this one is the oldest.
+    ///
+    /// Some load balancers send the header only with the first bytes of a client. Refusing new sockets instead would let the
+    /// silent ones of one attacker keep out all clients.
+    pub(crate) async fn displaced(&self) {
+        let (sender, displaced) = oneshot::channel();
+        let _waiting = Anonymous::enter(&self.places, sender);
+        displaced.await.ok();
+    }
+
     /// Counts the place for the address that a proxy names. Returns false if that has too many.
     pub(crate) fn assign(&mut self, address: IpAddr) -> bool {
         let source = network(address);
@@ -141,9 +156,48 @@ impl Drop for Place {
     }
 }
 
+/// An entry of `Taken::anonymous`, which is removed when the value is dropped.
+struct Anonymous<'a> {
+    places: &'a Places,
+    number: u64,
+}
+
+impl<'a> Anonymous<'a> {
+    /// Adds an entry, and removes the oldest if there are too many.
+    fn enter(places: &'a Places, sender: oneshot::Sender<()>) -> Self {
+        let mut taken = places.0.lock();
+        taken.arrivals += 1;
+        let number = taken.arrivals;
+        taken.anonymous.insert(number, sender);
+        if taken.anonymous.len() > taken.all.div_ceil(SHARE) {
+            taken.anonymous.pop_first();
+        }
+        Self { places, number }
+    }
+}
+
+impl Drop for Anonymous<'_> {
+    fn drop(&mut self) {
+        self.places.0.lock().anonymous.remove(&self.number);
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
+
+    #[test]
+    fn a_socket_whose_header_has_come_displaces_no_other() {
+        let places = Places::new(4);
+        let oldest = places.take(None).unwrap();
+        let mut displaced = Box::pin(oldest.displaced());
+        for _ in 0..10 {
+            assert!(displaced.as_mut().now_or_never().is_none());
+            assert!(places.take(None).unwrap().displaced().now_or_never().is_none());
+        }
+    }
 
     #[test]
     fn one_address_leaves_places_for_others() {

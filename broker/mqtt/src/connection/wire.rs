@@ -398,17 +398,15 @@ pub(super) async fn peek_open<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut In
 /// Writes the remaining bytes, closes the writing side and reads until the peer closes, for at most [`LINGER`]. Closing
 /// a socket with unread bytes would reset the connection, and the peer would lose the last packet.
 ///
-/// Waits for `ended` first, unless the peer closes or [`END_TIMEOUT`] passes.
+/// Waits for `ended` first, for at most [`END_TIMEOUT`]. A peer that has sent a WebSocket close frame or closed its writing
+/// side may still wait for the close, so the end of its stream does not shorten that wait.
 pub(super) async fn say_goodbye<IO: AsyncRead + AsyncWrite + Unpin>(
     mut io: IO,
     mut output: Output,
     ended: Option<BoxFuture<'static, ()>>,
 ) {
     if let Some(ended) = ended {
-        tokio::select! {
-            _ = timeout(END_TIMEOUT, ended) => {}
-            _ = read_to_end(&mut io) => {}
-        }
+        timeout(END_TIMEOUT, ended).await.ok();
     }
     let farewell = async {
         poll_fn(|cx| output.poll_write(&mut io, cx)).await?;

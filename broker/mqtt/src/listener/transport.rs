@@ -50,6 +50,8 @@ enum Refused {
     TooFast(&'static str),
     #[error("too many clients of the address wait for their admission")]
     Crowded,
+    #[error("too many sockets wait for their proxy header, and this one is the oldest")]
+    Displaced,
     #[error("the listener has no usable certificate")]
     NoCertificate,
     #[error("tls handshake failed: {0}")]
@@ -75,7 +77,7 @@ impl Refused {
             Self::Proxy(_) | Self::WebSocket(_) => Rejected::BadProtocol,
             Self::Banned(_) => Rejected::Banned,
             Self::TooFast(_) => Rejected::ConnectionRate,
-            Self::Crowded => Rejected::Overload,
+            Self::Crowded | Self::Displaced => Rejected::Overload,
             Self::Late => Rejected::Timeout,
             Self::NoCertificate | Self::Stopping => Rejected::Unavailable,
         }
@@ -126,8 +128,15 @@ impl Transport {
         context: &Context<N, G>,
     ) -> Result<Stream<IO>, Refused> {
         let is_forwarded = self.is_proxy(arrival.address);
-        let address =
-            if is_forwarded { proxy::read(&mut socket).await.map_err(Refused::Proxy)? } else { Some(arrival.address) };
+        let address = if is_forwarded {
+            tokio::select! {
+                biased;
+                header = proxy::read(&mut socket) => header.map_err(Refused::Proxy)?,
+                () = arrival.place.displaced() => return Err(Refused::Displaced),
+            }
+        } else {
+            Some(arrival.address)
+        };
         // A proxy that speaks for itself looks whether the port is open.
         if let Some(address) = address {
             arrival.address = address;

@@ -1,5 +1,6 @@
 //! Clients on a TCP port.
 
+use std::collections::VecDeque;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,14 @@ async fn dial(address: std::net::SocketAddr, version: ProtocolVersion) -> Client
 fn bind(bench: &Bench, transport: Transport) -> Listener<Node, Rules> {
     let any = "127.0.0.1:0".parse().unwrap();
     Listener::bind(any, transport, Arc::clone(&bench.context), bench.clients.clone()).unwrap()
+}
+
+/// Starts a listener that takes every loopback address for a proxy, and returns its address.
+fn behind_a_proxy(bench: &Bench) -> std::net::SocketAddr {
+    let listener = bind(bench, Transport { proxies: vec!["127.0.0.0/8".parse().unwrap()], ..Transport::default() });
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(listener.run());
+    address
 }
 
 /// Connects through a proxy that names `client`.
@@ -64,10 +73,7 @@ async fn one_port_serves_both_versions_until_it_drains() {
 #[tokio::test]
 async fn a_client_behind_a_proxy_has_its_own_address() {
     let bench = Bench::new();
-    let proxies = vec!["127.0.0.0/8".parse().unwrap()];
-    let listener = bind(&bench, Transport { proxies, ..Transport::default() });
-    let address = listener.local_addr().unwrap();
-    tokio::spawn(listener.run());
+    let address = behind_a_proxy(&bench);
     let mut client = Client::new(forwarded(address, "192.0.2.7").await, ProtocolVersion::V5);
     client.send(Packet::Connect(Box::new(connect(ProtocolVersion::V5)))).await;
     assert_eq!(client.connack().await.reason, ReasonCode::Success);
@@ -88,10 +94,7 @@ async fn a_client_behind_a_proxy_has_its_own_address() {
 async fn an_address_that_connects_too_fast_is_refused_and_others_behind_its_proxy_are_served() {
     let rates = Rates { connections_per_address: NonZeroU32::new(1), ..Rates::default() };
     let bench = Bench::with(Limits { rates, ..limits() });
-    let proxies = vec!["127.0.0.0/8".parse().unwrap()];
-    let listener = bind(&bench, Transport { proxies, ..Transport::default() });
-    let address = listener.local_addr().unwrap();
-    tokio::spawn(listener.run());
+    let address = behind_a_proxy(&bench);
     let mut sockets = Vec::new();
     while !bench.counts.has(Count::Rejected(Rejected::ConnectionRate)) {
         assert!(sockets.len() < 50, "no connection was refused");
@@ -100,6 +103,24 @@ async fn an_address_that_connects_too_fast_is_refused_and_others_behind_its_prox
     }
     assert!(sockets.len() > 10, "refused after {}, and ten may come at once", sockets.len());
     let mut client = Client::new(forwarded(address, "192.0.2.8").await, ProtocolVersion::V5);
+    client.send(Packet::Connect(Box::new(connect(ProtocolVersion::V5)))).await;
+    assert_eq!(client.connack().await.reason, ReasonCode::Success);
+}
+
+#[tokio::test]
+async fn sockets_without_a_proxy_header_make_room_for_later_ones() {
+    let bench = Bench::with(Limits { waiting_max: 4, ..limits() });
+    let address = behind_a_proxy(&bench);
+    let mut silent = VecDeque::new();
+    for _ in 0..10 {
+        silent.push_back(TcpStream::connect(address).await.unwrap());
+        if silent.len() > 2 {
+            let read = timeout(Duration::from_secs(5), silent.pop_front().unwrap().read(&mut [0; 8])).await;
+            assert_eq!(read.expect("the oldest socket is closed at once").unwrap(), 0);
+        }
+    }
+    assert_eq!(bench.counts.all(), [Count::Rejected(Rejected::Overload); 8]);
+    let mut client = Client::new(forwarded(address, "192.0.2.7").await, ProtocolVersion::V5);
     client.send(Packet::Connect(Box::new(connect(ProtocolVersion::V5)))).await;
     assert_eq!(client.connack().await.reason, ReasonCode::Success);
 }

@@ -79,8 +79,7 @@ impl Port {
             io = Box::new(self.tls.connect("broker".try_into()?, io).await?);
         }
         if self.transport.web_socket.is_some() {
-            let request = ClientRequestBuilder::new("ws://broker/mqtt".parse()?).with_sub_protocol("mqtt");
-            let (mut frames, _) = client_async(request, io).await?;
+            let (mut frames, _) = client_async(request(), io).await?;
             frames.send(Message::binary(packets.to_vec())).await?;
             while let Some(Ok(Message::Binary(_))) = frames.next().await {}
         } else {
@@ -108,6 +107,11 @@ impl Port {
         assert_eq!(bench.fake.ended().len(), bench.fake.set(|state| state.requests.len()), "{case}");
         Served { calls: bench.fake.calls(), counts, bytes }
     }
+}
+
+/// Returns the request with which a client opens a WebSocket.
+fn request() -> ClientRequestBuilder {
+    ClientRequestBuilder::new("ws://broker/mqtt".parse().unwrap()).with_sub_protocol("mqtt")
 }
 
 /// Forwards bytes both ways until one side ends, and returns how many the client's side has delivered.
@@ -213,4 +217,25 @@ async fn a_probe_that_sends_nothing_is_no_violation_of_a_protocol() {
         let counts = port.serve(&conversation(V5), Fault::EndAt(0)).await.counts;
         assert_eq!(counts, [Count::Rejected(Rejected::Lost)], "{}", port.name);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_answer_to_a_close_frame_waits_until_the_disconnect_before_it_is_committed() {
+    let (bench, (client, server)) = (Bench::new(), duplex(ROOM));
+    let (port, arrival, context) = (Port::new("ws"), bench.arrival(), bench.context.clone());
+    tokio::spawn(async move { port.transport.serve(server, arrival, context).await });
+    let (mut frames, _) = client_async(request(), client).await.unwrap();
+    let frame = |packet| {
+        let mut bytes = BytesMut::new();
+        encode(&packet, V5, &mut bytes).unwrap();
+        Message::binary(bytes.to_vec())
+    };
+    frames.send(frame(Packet::Connect(Box::new(connect(V5))))).await.unwrap();
+    assert!(frames.next().await.unwrap().unwrap().is_binary(), "the CONNACK");
+    bench.fake.set(|state| state.hold = true);
+    frames.send(frame(Packet::Disconnect(Disconnect::new(ReasonCode::NORMAL_DISCONNECTION)))).await.unwrap();
+    frames.send(Message::Close(None)).await.unwrap();
+    timeout(SECOND, frames.next()).await.expect_err("nothing is committed");
+    bench.fake.complete(0);
+    assert!(timeout(SECOND, frames.next()).await.unwrap().unwrap().unwrap().is_close());
 }
