@@ -352,7 +352,7 @@ impl Access {
 
     /// Returns the principal with the rights that are in force now, or `None` if the user no longer exists or may no longer
     /// use the client id. Whose rights have not changed stays the same principal. A user name that the document has got
-    /// meanwhile belongs to another user.
+    /// meanwhile belongs to another user, and so does one that another `MqttUser` has taken.
     pub fn refresh(&self, principal: &Arc<Principal>, client_id: &str) -> Option<Arc<Principal>> {
         let users = self.inner.users.load();
         let users = users.as_ref()?;
@@ -361,7 +361,9 @@ impl Access {
         } else if principal.is_anonymous() {
             self.inner.options.anonymous.then(|| users.anonymous())
         } else {
-            users.get(principal.name()).map(|present| principal.with_rights_of(present))
+            let present = users.get(principal.name());
+            let same = present.filter(|present| present.entry().is_of_object(principal.entry().object()));
+            same.map(|present| principal.with_rights_of(present))
         };
         present.filter(|principal| principal.may_take(client_id))
     }

@@ -19,7 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_contract::access::{Document, Effect, FORMAT, Quotas, Rule, SharedUser, User, Verifier, fills_placeholder};
+use covey_contract::access::{
+    Document, Effect, FORMAT, OF_OBJECT, Quotas, Rule, SharedUser, User, Verifier, fills_placeholder,
+};
 use covey_crds::MqttUser;
 use jiff::Timestamp;
 
@@ -319,9 +321,6 @@ fn with_present_credential(
     Some(User { verifiers: vec![current.clone()], ..User::clone(&present) }.into())
 }
 
-/// Stands between the source of a password and the uid of the `MqttUser` in the source of an entry.
-const OF_OBJECT: char = '@';
-
 impl Candidate {
     /// Returns clients without a user name, who have these rules beside those of `MqttAcl`s.
     pub fn anonymous(rules: Vec<Rule>, acls: &[Arc<RuleSet>]) -> Self {
@@ -361,10 +360,9 @@ impl Candidate {
     }
 
     /// Returns whether an entry with the same user name was made for this object. Another object that has taken over the
-    /// name must get neither rules nor password of the former one. An entry of an earlier version names no object.
+    /// name must get neither rules nor password of the former one.
     fn is_object_of(&self, entry: &User) -> bool {
-        let entry = entry.own_source().rsplit_once(OF_OBJECT).map(|(_, uid)| uid);
-        entry.zip(self.uid.as_deref()).is_none_or(|(entry, own)| entry == own)
+        entry.is_of_object(self.uid.as_deref())
     }
 }
 

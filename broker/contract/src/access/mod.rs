@@ -24,7 +24,7 @@ pub use certificate::CertificateName;
 pub use changes::Changes;
 pub use files::{CHANGES_KEY, INDEX_KEY, Index, PART_BYTES, checksum};
 pub use group::{entry_of_group, group_of_entry};
-pub use portion::Portion;
+pub use portion::{OF_OBJECT, Portion};
 pub use shared::SharedUser;
 pub use verifier::{SCRAM_ITERATIONS, SCRAM_SALT_BYTES, ServiceAccount, Verifier};
 
@@ -61,7 +61,7 @@ pub struct User {
     pub name: String,
     /// Version of the Secret that the verifier was made from, then `@` and the UID of the `MqttUser`, then the `MqttAcl`s
     /// whose rules the user has ([`Portion`]). The operator keeps the verifier while the version is the same. Brokers read
-    /// it only to name the rule that denies an action.
+    /// it to name the rule that denies an action, and to notice that another object has taken the name.
     #[serde(default)]
     pub source: String,
     /// Verifiers of the password, or of a certificate ([`Verifier::of_certificate`]). A client that matches any of them is

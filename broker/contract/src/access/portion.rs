@@ -12,6 +12,8 @@ use super::{Rule, User};
 
 /// Stands before the name of each `MqttAcl`.
 const ACL: char = ';';
+/// Stands between the version of the Secret and the uid of the `MqttUser`.
+pub const OF_OBJECT: char = '@';
 
 /// The rules that a user has of one `MqttAcl`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +29,17 @@ impl User {
     /// Returns the source without the `MqttAcl`s.
     pub fn own_source(&self) -> &str {
         self.source.split_once(ACL).map_or(self.source.as_str(), |(own, _)| own)
+    }
+
+    /// Returns whether the entry was made for the `MqttUser` with this uid. True if either is unknown: an entry of an earlier
+    /// version names no object.
+    pub fn is_of_object(&self, uid: Option<&str>) -> bool {
+        self.object().zip(uid).is_none_or(|(own, other)| own == other)
+    }
+
+    /// Returns the uid of the `MqttUser` that the entry was made for.
+    pub fn object(&self) -> Option<&str> {
+        self.own_source().rsplit_once(OF_OBJECT).map(|(_, uid)| uid)
     }
 
     /// Returns the source with `own` in place of [`User::own_source`].

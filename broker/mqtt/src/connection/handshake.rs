@@ -9,7 +9,7 @@ use std::time::Duration;
 use covey_codec::packet::{ConnAck, Connect, PublishProperties, Will};
 use covey_codec::{DecodeError, MqttStr, Packet, ProtocolVersion, ReasonCode};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::timeout;
 use tracing::debug;
 use uuid::Uuid;
@@ -200,9 +200,9 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     let (principal, last_data) =
         unless_drained(handshake.authenticate(connect, &client_id, context), version, &context.drain).await?;
     let (slot, admitted_under) = (take_slot()?, *revision.borrow());
+    let principal = refreshed(principal, &revision, &client_id, &*context.guard, version)?;
     let (will, seat) = check_user(connect, &*principal, &client_id, context)?;
     let (expiry, accepts) = (session_expiry(connect, assigned, limits), Accepts::of(connect));
-    let will_delay = connect.will.as_ref().and_then(|will| will.properties.will_delay_interval).unwrap_or(0);
     let request = ConnectRequest {
         client_id: client_id.clone(),
         assigned,
@@ -211,8 +211,8 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         clean_start: connect.clean_start,
         expiry,
         receive_maximum: accepts.receive_maximum,
+        will_delay: will_delay(connect),
         will: connect.will.take().map(will_message),
-        will_delay: Duration::from_secs(will_delay.into()),
         access_revision: principal.is_in_document().then_some(admitted_under),
     };
     let connected = context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
@@ -246,6 +246,27 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         accepts,
     };
     Ok(Admitted { parts, connack })
+}
+
+/// Returns the user with the present rights, if the rules have changed during its login. Its will is stored with the present
+/// revision, and is judged again only by later ones.
+fn refreshed<G: Guard>(
+    user: Arc<G::Principal>,
+    revision: &watch::Receiver<u64>,
+    client_id: &str,
+    guard: &G,
+    version: ProtocolVersion,
+) -> Result<Arc<G::Principal>, Refusal> {
+    if !revision.has_changed().unwrap_or_default() {
+        return Ok(user);
+    }
+    let removed = || Refusal::answered(ReasonCode::NotAuthorized, version, "user was removed during the login");
+    guard.refresh(&user, client_id).ok_or_else(removed)
+}
+
+fn will_delay(connect: &Connect) -> Duration {
+    let seconds = connect.will.as_ref().and_then(|will| will.properties.will_delay_interval);
+    Duration::from_secs(seconds.unwrap_or(0).into())
 }
 
 /// Refuses the client if a drain sends it away before this step is done. A drain must not interrupt the opening of a session,

@@ -153,7 +153,7 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     /// `None` if the client has no will.
     pub(super) will: Option<Box<WillHead>>,
     /// Revision of the access rules.
-    revision: watch::Receiver<u64>,
+    pub(super) revision: watch::Receiver<u64>,
     /// Counts the client towards `max_connections`.
     slot: Slot,
     /// `None` if the client has neither an Authentication Method nor a certificate.
@@ -350,7 +350,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     fn on_wake(&mut self, wake: Wake) -> Result<(), Ending> {
         match wake {
             Wake::Stream(Progress::Read(bytes)) => self.context.observer.bytes_received(bytes),
-            Wake::Stream(Progress::Written) | Wake::Timer => {}
+            // The next turn looks at the rules.
+            Wake::Stream(Progress::Written) | Wake::Timer | Wake::Rules => {}
             Wake::Stream(Progress::Ended) => return Err(Ending::silent(Closed::Lost, "stream ended")),
             Wake::Event(Some(event)) => return self.on_event(event),
             Wake::Event(None) => {
@@ -358,7 +359,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 return Err(Ending::told(Closed::Drain, code, "node closed the session's event channel"));
             }
             Wake::Reply(reply) => return self.on_reply(reply),
-            Wake::Rules => return self.on_rules(),
             Wake::Leave => {
                 return Err(Ending::told(Closed::Drain, self.context.drain.reason_code(), "node is stopping"));
             }
@@ -368,6 +368,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     /// Handles buffered packets while the client may be read. Returns whether more may be left.
     fn decode(&mut self) -> Result<bool, Ending> {
+        self.check_rights()?;
         if let Some(pace) = &mut self.pace {
             pace.resume();
         }
@@ -463,9 +464,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             return Err(Ending::silent(Closed::PublishStalled, detail));
         }
         self.look_at_memory(now)?;
-        if self.principal.ends().is_some_and(|end| now >= end) {
-            return Err(Ending::told(Closed::Revoked, ReasonCode::MaximumConnectTime, "the client's token has ended"));
-        }
         if self.keep_alive.deadline().is_none_or(|deadline| now < deadline) || !self.is_readable() {
             return Ok(());
         }

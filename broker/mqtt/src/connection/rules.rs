@@ -25,9 +25,22 @@ pub(super) struct Revocation {
 }
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
+    /// Applies rules that have changed, and ends the connection of a client whose token has ended. It is called before any packet
+    /// is handled, so a client that keeps its connection busy delays neither.
+    pub(super) fn check_rights(&mut self) -> Result<(), Ending> {
+        if self.revision.has_changed().unwrap_or_default() {
+            self.revision.mark_unchanged();
+            self.on_rules()?;
+        }
+        if self.principal.ends().is_some_and(|end| Instant::now() >= end) {
+            return Err(Ending::told(Closed::Revoked, ReasonCode::MaximumConnectTime, "the client's token has ended"));
+        }
+        Ok(())
+    }
+
     /// Refreshes the principal and its subscriptions under the new rules, unless the client is banned or its certificate is
     /// refused.
-    pub(super) fn on_rules(&mut self) -> Result<(), Ending> {
+    fn on_rules(&mut self) -> Result<(), Ending> {
         self.login.as_deref().map_or(Ok(()), Login::check_certificate)?;
         if let Some(ban) = self.context.guard.ban_of(self.principal.name(), &self.client_id, self.peer) {
             // DISCONNECT has no code for a ban (3.14.2.1).

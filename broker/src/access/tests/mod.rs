@@ -289,6 +289,21 @@ async fn rights_follow_the_revision() {
 }
 
 #[tokio::test]
+async fn the_clients_of_a_deleted_user_do_not_pass_to_the_next_object_with_its_name() {
+    let disk = Disk::new();
+    let access = disk.open();
+    let with_source = |revision, source: &str| {
+        document(revision, vec![User { source: source.into(), ..user("ann", hmac("secret"), "t") }])
+    };
+    apply(&access, &with_source(1, "v1@first")).await;
+    let ann = login(&access, "ann", "secret").await.unwrap();
+    for (revision, source, stays) in [(2, "v2@first", true), (3, "v2", true), (4, "v2@second", false)] {
+        apply(&access, &with_source(revision, source)).await;
+        assert_eq!(access.refresh(&ann, "c1").is_some(), stays, "{source}");
+    }
+}
+
+#[tokio::test]
 async fn shared_filters_are_checked_by_their_filter_and_decisions_counted() {
     let disk = Disk::new();
     let access = disk.open();

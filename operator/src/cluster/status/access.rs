@@ -13,7 +13,8 @@ use crate::conditions::Draft;
 /// Users that a message names.
 const NAMED_USERS: usize = 5;
 /// What a message says of users whose removal is held.
-const REMOVED: &str = "have no MqttUser any more and can still connect; create their MqttUsers again, or remove them";
+const REMOVED: &str = "have no MqttUser any more and can still connect; create their MqttUsers again, which \
+                       disconnects their clients and replaces generated passwords, or remove them";
 /// What a message says of users whose new rules are held.
 const CUT: &str = "keep their former rules, because the new ones take rights from more connected clients than \
                    acl.maxImpact.clients; undo the change, or enforce it";

@@ -385,6 +385,7 @@ impl Guard for Rules {
         *self.peer.lock() = Some(peer);
         let Some(name) = username else { return Ok(self.user("")) };
         assert_ne!(client_id, "panic", "requested by the test");
+        let user = self.user(name);
         match client_id {
             "slow" => tokio::time::sleep(2 * super::SECOND).await,
             "unhurried" => tokio::time::sleep(super::SECOND / 10).await,
@@ -394,7 +395,7 @@ impl Guard for Rules {
             return Err(ReasonCode::NotAuthorized);
         }
         let matches = self.users.lock().get(name).is_some_and(|known| Some(known.as_slice()) == password);
-        if matches { Ok(self.user(name)) } else { Err(ReasonCode::BadUserNameOrPassword) }
+        if matches { Ok(user) } else { Err(ReasonCode::BadUserNameOrPassword) }
     }
 
     fn refresh(&self, principal: &Arc<User>, _client_id: &str) -> Option<Arc<User>> {

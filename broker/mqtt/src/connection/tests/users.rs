@@ -9,9 +9,9 @@ use covey_contract::config::Flapping;
 use tokio::time::{Instant, sleep};
 
 use super::client::{connect, publish, subscribe, text};
-use super::fake::Count;
+use super::fake::{Call, Count};
 use super::{Bench, SECOND, V5, limits};
-use crate::connection::{Limits, Rejected};
+use crate::connection::{Closed, Limits, Rejected};
 
 fn ann(client_id: &str) -> Connect {
     Connect { client_id: text(client_id), username: Some(text("ann")), password: Some("secret".into()), ..connect(V5) }
@@ -121,16 +121,51 @@ async fn the_last_rules_judge_the_will_of_a_user_whom_another_source_no_longer_h
     }
 }
 
-/// Only a later revision may discard the will. One that came during the login has accepted it.
+/// Only a later revision may discard the will, so one that came during the login must have accepted it.
 #[tokio::test(start_paused = true)]
-async fn a_will_names_the_revision_at_the_end_of_its_login() {
+async fn a_will_is_judged_by_the_revision_at_the_end_of_its_login_and_names_it() {
+    for (denied, expected) in [("other", ReasonCode::Success), ("gone", ReasonCode::NotAuthorized)] {
+        let bench = Bench::new();
+        let change = async {
+            sleep(SECOND / 20).await;
+            bench.rules.deny(denied);
+        };
+        let ((_client, answer), ()) = tokio::join!(bench.try_connect(with_will(ann("unhurried"))), change);
+        assert_eq!(answer.reason, expected);
+        let revisions: Vec<_> = bench.fake.set(|state| state.requests.iter().map(|one| one.access_revision).collect());
+        assert_eq!(revisions, Vec::from_iter((denied == "other").then_some(Some(2))));
+    }
+}
+
+fn published(bench: &Bench) -> usize {
+    bench.fake.calls().iter().filter(|call| matches!(call, Call::Publish(..))).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_client_has_sent_behind_its_connect_is_judged_by_the_rules_at_the_end_of_the_handshake() {
     let bench = Bench::new();
-    let change = async {
-        sleep(SECOND / 20).await;
-        bench.rules.deny("other");
-    };
-    let _client = tokio::join!(bench.connect_with(with_will(ann("unhurried"))), change);
-    assert_eq!(bench.fake.request().access_revision, Some(2));
+    bench.fake.set(|state| state.connect_time = 2 * SECOND);
+    let mut client = bench.socket(V5);
+    client.send_all([Packet::Connect(Box::new(ann("c"))), Packet::Publish(publish(QoS::AtMostOnce, 0))]).await;
+    sleep(SECOND).await;
+    bench.rules.remove_user("ann");
+    bench.all_over().await;
+    assert_eq!((published(&bench), bench.counts.has(Count::Closed(Closed::Revoked))), (0, true));
+}
+
+#[tokio::test]
+async fn a_client_with_many_buffered_packets_loses_its_rights_at_its_next_turn() {
+    let bench = Bench::new();
+    let mut client = bench.connect_with(ann("c")).await;
+    let slow = Publish { topic: text("slow"), ..publish(QoS::AtMostOnce, 0) };
+    client.send_all((0..60).map(|_| Packet::Publish(slow.clone()))).await;
+    while published(&bench) == 0 {
+        tokio::task::yield_now().await;
+    }
+    let before = published(&bench);
+    bench.rules.remove_user("ann");
+    client.expect_end(ReasonCode::NotAuthorized).await;
+    assert_eq!(published(&bench), before);
 }
 
 #[tokio::test(start_paused = true)]
