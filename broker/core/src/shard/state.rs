@@ -401,7 +401,10 @@ impl ShardState {
             return Outcome::Done;
         }
         sender.ended = Some(epoch);
-        sender.rejected.clear();
+        // They may be those of a later epoch, which can still repeat its messages.
+        if sender.epoch <= sender.ended {
+            sender.rejected.clear();
+        }
         self.dirty.senders.insert(node);
         self.find_abandoned();
         if !self.has_bounded_entries() {

@@ -173,6 +173,20 @@ fn a_full_inbox_keeps_what_it_has_and_the_sender_learns_it_even_twice() {
 }
 
 #[test]
+fn the_late_end_of_a_former_epoch_does_not_turn_a_refusal_into_an_acknowledgement() {
+    let mut shard = Shard::default();
+    let owner = shard.claim("c", 60, 1).owner;
+    shard.subscribe("c", owner, "a", QoS::AtLeastOnce);
+    (0..3).for_each(|_| drop(shard.publish("a")));
+    let mut later = message(1, "a");
+    let (node, epoch) = (later.sender.node, later.sender.epoch);
+    later.sender.epoch = epoch.next();
+    assert_eq!(shard.apply(Operation::Enqueue(later.clone())), Outcome::Enqueued { matched: 1, accepted: 0 });
+    shard.apply(Operation::NodeDown { node, epoch });
+    assert_eq!(shard.apply(Operation::Enqueue(later)), Outcome::Enqueued { matched: 1, accepted: 0 });
+}
+
+#[test]
 fn exactly_once_holds_over_senders() {
     let mut shard = Shard::default();
     let owner = shard.claim("c", 60, 1).owner;
