@@ -214,8 +214,9 @@ impl StateMachine for MetaMachine {
     }
 }
 
-/// Difference in milliseconds between the time of an entry and the clock of a node that applies it which counts as none.
-const COMMIT_TIME: u64 = 100;
+/// Milliseconds by which an entry may lag behind the clock of a node without setting it back. Each commit that takes longer
+/// delays all expiries by its duration.
+const COMMIT_TIME: u64 = 1000;
 /// Most milliseconds by which an entry advances the time of the retained group. A leader commits the time more often.
 const MAX_ADVANCE: u64 = 45_000;
 
@@ -323,6 +324,16 @@ mod tests {
         assert!(replica.time() >= 5000, "the entry was under way");
         replica.follow(1000, true);
         assert!((1000..2000).contains(&replica.time()));
+    }
+
+    #[test]
+    fn slow_commits_do_not_set_group_time_back() {
+        let replica = RetainedReplica::new(0);
+        replica.follow(5000, true);
+        for _ in 0..10 {
+            replica.follow(replica.time() - 400, true);
+        }
+        assert!(replica.time() >= 5000, "{}", replica.time());
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub use command::{
     Subscription, WantRetained, Will,
 };
 pub use enqueue::Qos0Receivers;
-pub use quota::{BOUNDED_FILTERS, QueueLimits};
+pub use quota::{BOUNDED_FILTERS, GUARANTEED, QueueLimits};
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};

@@ -26,8 +26,8 @@ const SESSION_BYTES: u64 = 2048;
 const BODY_BYTES: u64 = 64;
 /// Number of messages from which the inbox of a connected session, or of a share, is a backlog.
 const BACKLOG: usize = 1000;
-/// Number of messages that such an inbox takes whatever the limits are, for example after they were lowered.
-const GUARANTEED: usize = 16;
+/// Number of messages that the inbox of a connected session, or of a share, takes whatever the limits are.
+pub const GUARANTEED: usize = 16;
 /// Bytes on disk that a session or a will is assumed to take.
 const PROFILE_BYTES: u64 = 256;
 
@@ -104,8 +104,8 @@ impl ShardState {
         Outcome::Done
     }
 
-    /// Returns whether the index has room for another slot of a session or a share. Retained messages are read only as fast as
-    /// their client takes them, so they never count as a backlog.
+    /// Returns whether the index has room for another slot of a session or a share. Near the limits, retained messages are read
+    /// only as fast as their client takes them, so they never count as a backlog.
     pub(super) fn has_room_for_slot(&self, id: SessionId, is_retained: bool) -> bool {
         let (Some(limits), bytes) = (self.queue_limits, self.index_bytes()) else { return true };
         if bytes < limits.backlogs {

@@ -63,7 +63,7 @@ reasons! {
         PacketTooLarge = "packet_too_large",
         /// The node was without a lease for too long.
         Fenced = "fenced",
-        /// The queue of a transient session was full.
+        /// The queue of a transient session was full, or the client held a packet id until it was needed again.
         QueueFull = "queue_full",
         /// The connections of the node held too much memory, and this one was behind.
         MemoryLimit = "memory_limit",

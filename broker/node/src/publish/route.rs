@@ -44,7 +44,7 @@ pub(crate) enum Unrouted {
     NoRoom(Budget),
 }
 
-/// Distinguishes a new message from one that may have been routed before.
+/// Distinguishes a new message from one that may have been routed before, and from a will.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Attempt {
     /// Every receiver gets it.
@@ -52,6 +52,9 @@ pub(crate) enum Attempt {
     /// A client has repeated its QoS 2 publish. Shards send no copies at QoS 0: those bypass the log, which alone recognises
     /// a repetition ([MQTT-4.3.3-10]).
     Repeated,
+    /// Like `First`, and it may fill a window to twice its size. If publishers have filled that of a receiver which is down, the
+    /// other receivers still get the will, and its device can connect again.
+    Will,
 }
 
 /// Finds the receivers of a message and sends it to them.
@@ -111,7 +114,8 @@ impl Router {
         let is_kept = |qos: QoS| qos.min(message.qos) > QoS::AtMostOnce;
         let keeping = shards.iter().filter(|(_, qos)| is_kept(**qos)).filter_map(|(id, _)| self.shards.get(id.index()));
         let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
-        if let Some(full) = keeping.map(|shard| shard.window()).chain(of_peers).find(|window| window.is_exceeded()) {
+        let is_full = if attempt == Attempt::Will { Budget::is_exhausted } else { Budget::is_exceeded };
+        if let Some(full) = keeping.map(|shard| shard.window()).chain(of_peers).find(|window| is_full(window)) {
             return Err(Unrouted::NoRoom(full.clone()));
         }
         let mut pending = PendingAck::default();
@@ -123,7 +127,7 @@ impl Router {
             }
             // QoS 0 needs no commit.
             pending.matched += 1;
-            if attempt == Attempt::First {
+            if attempt != Attempt::Repeated {
                 self.count(shard.send_qos0(message));
             }
         }

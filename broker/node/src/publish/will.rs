@@ -127,26 +127,27 @@ impl WillPublisher {
             body: will.body.clone(),
         };
         if will.retain {
-            let (index, outcome) = self.retained.store_will(epoch, &publication, is_empty).await.ok()?;
-            match outcome {
-                Outcome::Stale | Outcome::Gap { .. } => return None,
-                Outcome::Full => {
-                    warn!(
-                        topic = &*will.topic,
-                        "a will is not retained, the retained messages are at mqtt.maxRetainedBytes"
-                    );
-                }
-                _ => {}
-            }
-            publication.retained_index = Some(index);
+            publication.retained_index = Some(self.retain(&publication, is_empty, epoch).await?);
         }
         loop {
-            match in_turn(&self.busy, || self.router.route(&publication, Attempt::First, epoch)).await {
+            match in_turn(&self.busy, || self.router.route(&publication, Attempt::Will, epoch)).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,
             }
         }
+    }
+
+    /// Stores a retained will and returns its index; `None` if the lease was lost. A will that does not fit deletes the message of
+    /// its topic, which would otherwise go on saying that the device is online.
+    async fn retain(&self, will: &Publication, is_empty: bool, epoch: NodeEpoch) -> Option<u64> {
+        let (mut index, mut outcome) = self.retained.store_will(epoch, will, is_empty).await.ok()?;
+        if outcome == Outcome::Full {
+            warn!(topic = &*will.topic, "a will is not retained, the retained messages are at mqtt.maxRetainedBytes");
+            let deletion = self.retained.store_will(epoch, &Publication { body: Bytes::new(), ..will.clone() }, true);
+            (index, outcome) = deletion.await.ok()?;
+        }
+        (!matches!(outcome, Outcome::Stale | Outcome::Gap { .. })).then_some(index)
     }
 }
 

@@ -25,7 +25,7 @@ use crate::shard::HeldSession;
 use crate::transient::TransientSession;
 
 /// Time that a CONNECT waits for its shard.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The part of it in which it may wait for earlier CONNECTs with its client id. A later claim would only close their connection.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
 

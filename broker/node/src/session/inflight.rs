@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use covey_codec::{PacketId, QoS};
-use covey_mqtt::session::{Delivery, Event};
+use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::InboxSeq;
 
 use crate::publish::message;
@@ -36,6 +36,8 @@ pub(super) struct Inflight {
     unacknowledged: BTreeMap<PacketId, InboxSeq>,
     /// Lowest sequence number that was not sent on this connection; `None` before anything was sent.
     next: Option<InboxSeq>,
+    /// True once the connection was told to close. Nothing is taken after that, or the message before it would count as sent.
+    is_closing: bool,
 }
 
 impl Inflight {
@@ -45,11 +47,21 @@ impl Inflight {
     pub(super) fn take(&mut self, items: Vec<Item>) -> (Vec<Event>, Vec<InboxSeq>) {
         let (mut events, mut again) = (Vec::new(), Vec::new());
         for item in items {
+            if self.is_closing {
+                break;
+            }
             let Some(packet) = packet_of(item.sequence.get()) else { continue };
             if self.next.is_some_and(|next| item.sequence < next) {
                 if self.unacknowledged.get(&packet) != Some(&item.sequence) {
                     again.push(item.sequence);
                 }
+                continue;
+            }
+            // A new leader has removed a message as expired that the client still holds, and the packet ids have come round. Its late
+            // PUBACK would acknowledge this one.
+            if self.unacknowledged.contains_key(&packet) {
+                events.push(Event::Close(Close::QueueFull));
+                self.is_closing = true;
                 continue;
             }
             self.next = Some(item.sequence.next());
@@ -223,6 +235,16 @@ pub(super) mod tests {
             expiry: None,
             body,
         }
+    }
+
+    #[test]
+    fn a_packet_id_that_the_client_still_holds_is_not_given_to_another_message() {
+        let mut durable = Inflight::default();
+        durable.take(vec![item(5)]);
+        let (events, again) = durable.take(vec![item(5 + PACKET_IDS), item(6 + PACKET_IDS)]);
+        assert!(matches!(events[..], [Event::Close(_)]) && again.is_empty(), "{events:?}");
+        assert_eq!(durable.acknowledge(packet_of(5).unwrap()), Some(InboxSeq::new(5)));
+        assert!(durable.take(vec![item(7 + PACKET_IDS)]).0.is_empty());
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod subscribe;
 mod unanswered;
 mod will_wait;
 
+pub(crate) use connect::CLAIM_TIMEOUT;
 pub use connect::NodeSessions;
 pub(crate) use context::SessionContext;
 pub(crate) use inflight::{Full, PACKET_IDS, Queue};

@@ -110,6 +110,7 @@ impl Filters {
             filters.extend(counts.highest().map(|qos| (filter.clone(), qos)));
         }
         let frame = FromTransient::State { epoch: state.epoch, change: state.change, filters, received };
+        state.followers.retain(|follower| !follower.is_closed());
         if follower.send(Ok(frame::encode(&frame))).is_ok() {
             state.followers.push(follower);
         }

@@ -9,7 +9,9 @@ use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Publishe
 use covey_node::{DurableTotals, MemoryKind, MemoryUse};
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
+use futures::future::join_all;
 
+use crate::one_shard::take;
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
 const ENDED: Ended = Ended { drop_will: true, expiry: None };
@@ -103,6 +105,33 @@ async fn a_shard_without_a_majority_holds_one_window_however_often_publishers_co
         before += 1;
     }
     assert_eq!(before, WINDOW);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_will_does_not_wait_for_a_window_that_publishers_have_filled() {
+    let mut cluster = TestCluster::formed(5).await;
+    cluster.settled().await;
+    let (stopped, sound, here) = majority_of_first_shard(&cluster);
+    let mut workers = Vec::new();
+    for shard in [0, sound] {
+        let worker = cluster.admitted(here, &clients_of(shard, "worker").next().unwrap()).await;
+        let topics = if shard == 0 { &["state", "down"][..] } else { &["state"] };
+        worker.session.subscribe(topics.iter().map(|topic| filter(topic)).collect()).await;
+        workers.push(worker);
+    }
+    for ordinal in &stopped {
+        cluster.stop(*ordinal).await;
+    }
+    // Any of these nodes may lead the shard of the device.
+    for (ordinal, id) in (0..5).filter(|ordinal| !stopped.contains(ordinal)).zip(clients_of(sound, "publisher")) {
+        let publisher = cluster.admitted(ordinal, &id).await;
+        (0..=WINDOW).for_each(|_| drop(publisher.session.publish(large("down", QoS::AtLeastOnce), None)));
+    }
+    let id = clients_of(sound, "device").next().unwrap();
+    let device = || ConnectRequest { will: Some(message("state", "offline")), ..request(&id, 600) };
+    cluster.admit(here, device()).await.session.end(Ended { drop_will: false, expiry: None });
+    assert_eq!(receive(&mut workers[1]).await.0, "offline");
+    cluster.admit(here, device()).await;
 }
 
 /// On one thread, no leader and no stream takes anything while the publisher runs.
@@ -346,6 +375,27 @@ async fn queues_share_one_limit_of_memory_and_abandoned_ones_do_not_stop_a_clien
         drop((worker, publisher));
         cluster.stop(0).await;
     }
+}
+
+/// All queues together hold 2,048 messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_messages_wait_for_a_slow_client_instead_of_filling_the_memory_of_all_queues() {
+    let cluster = small_node().await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    let retained = |number| Message { retain: true, ..message(&format!("state/{number}"), "on") };
+    join_all((0..2500).map(|number| publisher.session.publish(retained(number), None))).await;
+    let mut slow = cluster.connect(0, "slow", 600).await;
+    slow.session.subscribe(vec![filter("state/#")]).await;
+    let mut fast = cluster.connect(0, "fast", 600).await;
+    fast.session.subscribe(vec![filter("state/#")]).await;
+    for subscriber in [&mut fast, &mut slow] {
+        for _ in 0..2500 {
+            take(subscriber).await;
+            let queues = MemoryUse::read(cluster.node(0), MemoryKind::Queues);
+            assert!(queues.used < queues.limit, "{queues:?}");
+        }
+    }
+    assert_eq!(cluster.counts.missed.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -175,3 +175,16 @@ async fn a_will_is_published_although_its_client_returns_right_after_the_delay()
     publish(&next.session, state("online")).await;
     assert_eq!(take(&mut watcher).await, "offline");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_will_that_does_not_fit_deletes_the_message_that_it_would_replace() {
+    let cluster = one_shard::cluster(|config| config.mqtt.max_retained_bytes = 10_000).await;
+    let mut watcher = cluster.admit(0, request("watcher", 600)).await;
+    subscribe(&watcher.session, filter(STATE)).await;
+    let will = "offline".repeat(2000);
+    let device = cluster.admit(0, ConnectRequest { will: Some(state(&will)), ..device() }).await;
+    publish(&device.session, state("online")).await;
+    disconnect(&device.session).await;
+    assert_eq!([take(&mut watcher).await, take(&mut watcher).await], ["online", &will]);
+    until("nothing is retained", || cluster.node(0).retained_size().0 == 0).await;
+}

@@ -23,9 +23,11 @@ impl Leader {
                     send(term, link, FromShard::Answer { id, outcome });
                 }
                 Waiter::Enqueue { link, number } => send(term, link, FromShard::Enqueued { number, outcome }),
-                Waiter::Subscribe { link, id, client, owner, filters } => {
-                    // The operation may be a `Join` that a later connection of the client has overtaken.
-                    term.shares.open_waiting(&client, &self.replica.state.lock());
+                Waiter::Subscribe { link, id, client, owner, filters, joined } => {
+                    // A later connection of the client may have overtaken the `Join`.
+                    if let Some(share) = joined {
+                        term.shares.on_join(&share, &client, &self.replica.state.lock());
+                    }
                     let awaited = awaited(term, &client, owner, &filters, &outcome);
                     let retained = (client, awaited);
                     term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
@@ -33,11 +35,9 @@ impl Leader {
                 Waiter::Claim { link, id, client, will_topic } => {
                     // The effects of this entry may not have arrived yet.
                     self.publish_wills(term);
-                    if let Some((link, answer)) =
-                        term.wills.hold(&will_topic, client, (link, FromShard::Answer { id, outcome }))
-                    {
-                        send(term, link, answer);
-                    }
+                    let mut answers = term.wills.take_overdue(&will_topic);
+                    answers.extend(term.wills.hold(&will_topic, client, (link, FromShard::Answer { id, outcome })));
+                    send_all(term, answers);
                 }
                 Waiter::Refused { link, id } => {
                     send(term, link, FromShard::Answer { id, outcome: Outcome::Known(false) });
@@ -105,9 +105,7 @@ impl Leader {
                     Effect::Ready(id) => {
                         term.shares.touch(id);
                         output.extend(term.deliveries.pump(id, &state, &term.bodies));
-                        if let Some(session) = state.session(id) {
-                            self.wake_readings(term, session);
-                        }
+                        self.wake_readings(term, &state, id);
                     }
                     Effect::Route(filter) => term.routes.touch(filter, &state),
                     Effect::Lost { id, client, owner, holder } => {

@@ -109,7 +109,13 @@ impl Leader {
     fn on_acknowledge(&self, term: &mut Term, Acknowledgement { client, owner, sequences }: Acknowledgement) {
         let output = {
             let state = self.replica.state.lock();
-            term.deliveries.acknowledge(client, owner, sequences, &state, &term.bodies)
+            let reading = term.readings.is_reading(&client).then(|| state.session_of(&client)).flatten();
+            let output = term.deliveries.acknowledge(client, owner, sequences, &state, &term.bodies);
+            // A reading may wait until its last slice is sent, and the commit of the acknowledgement can take much longer.
+            if let Some((id, _)) = reading {
+                self.wake_readings(term, &state, id);
+            }
+            output
         };
         note_acknowledged(term);
         send_all(term, output);
@@ -167,9 +173,10 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             client: client.clone(),
             owner: *owner,
             filters: subscriptions.iter().map(|wanted| wanted.filter.clone()).collect(),
+            joined: None,
         },
         Operation::Unsubscribe { client, owner, .. } | Operation::Leave { client, owner, .. } => {
-            Waiter::Subscribe { link, id, client: client.clone(), owner: *owner, filters: Vec::new() }
+            Waiter::Subscribe { link, id, client: client.clone(), owner: *owner, filters: Vec::new(), joined: None }
         }
         Operation::Join(join) => Waiter::Subscribe {
             link,
@@ -177,6 +184,7 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             client: join.client.clone(),
             owner: join.owner,
             filters: split_shared(&join.share).map(|(_, filter)| filter.into()).into_iter().collect(),
+            joined: Some(join.share.clone()),
         },
         Operation::AcknowledgeShared { share, client, sequences } => {
             term.shares.acknowledge(*share, client, sequences);

@@ -12,17 +12,19 @@
 //! unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
 //!
 //! A session has at most [`MAX_BEGUN`] readings; its other filters wait for those. The slices of all sessions share one window.
+//! While the memory of all queues is short, a session gets no more than its client takes: [`Reader::allowance`].
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
-use covey_core::shard::{Operation, Outcome, Publication, Session, ShardState};
-use covey_types::OwnerEpoch;
+use covey_core::shard::{GUARANTEED, Operation, Outcome, Publication, Session, SessionId, ShardState};
+use covey_types::{InboxSeq, OwnerEpoch};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::batch::Waiter;
+use super::delivery::Deliveries;
 use super::{Leader, Term};
 use crate::publish::{Pace, Reading};
 
@@ -35,6 +37,8 @@ const MAX_WOKEN: usize = 16;
 const MAX_LIVE_COPIES: usize = 1000;
 /// Most readings of a session. Each takes about a kilobyte, which is much more than its subscription is charged.
 const MAX_BEGUN: usize = 128;
+/// Most retained messages that wait to be sent to a client while memory is short.
+const MAX_UNSENT: usize = 64;
 /// Bytes that a proposed message takes besides those that it is charged in an inbox.
 const MESSAGE_BYTES: usize = 128;
 
@@ -97,6 +101,8 @@ struct Reader {
     is_hurried: bool,
     /// Slices that are proposed and have no outcome yet.
     proposed: Size,
+    /// The retained messages that were committed lie before this sequence number of the inbox.
+    committed_before: InboxSeq,
 }
 
 #[derive(Default)]
@@ -112,6 +118,26 @@ struct Wanted {
 }
 
 impl Reader {
+    /// Returns how many more messages the memory of all queues allows for this session. A slow client would otherwise fill it, so
+    /// that offline sessions miss live messages, and the shard refuses retained ones.
+    fn allowance(&self, state: &ShardState, id: SessionId, deliveries: &Deliveries) -> usize {
+        let (Some(limits), Some(session), used) = (state.queue_limits(), state.session(id), state.index_bytes()) else {
+            return usize::MAX;
+        };
+        // Queues of clients that keep up have the last eighth. `backlogs` is 0 in a shard once the node is beyond it.
+        let reserve = limits.all.saturating_sub(limits.backlogs).min(limits.all / 8);
+        let most = if used < limits.backlogs / 8 * 7 {
+            usize::MAX
+        } else if used >= limits.all - reserve / 2 {
+            GUARANTEED.saturating_sub(session.inbox.len())
+        } else if deliveries.link_of(id).is_some() && deliveries.has_sent(id, session, self.committed_before) {
+            MAX_UNSENT
+        } else {
+            0
+        };
+        most.saturating_sub(self.proposed.messages)
+    }
+
     /// Returns whether the inbox stays within one `part`-th of its limits with `more`. An empty one takes any message.
     fn has_room(&self, session: &Session, more: Size, part: u8) -> bool {
         let (inbox, limits) = (&session.inbox, session.profile.limits);
@@ -122,19 +148,23 @@ impl Reader {
             || (messages <= limits.messages as usize / usize::from(part) && bytes <= limits.bytes / u64::from(part))
     }
 
-    /// Returns the size of the first messages of a slice that fit into the inbox.
-    fn fitting(&self, session: &Session, slice: &[Publication]) -> Size {
-        let sums = slice.iter().scan(Size::default(), |sum, message| {
-            *sum = Size { messages: sum.messages + 1, bytes: sum.bytes + message.queued_bytes() };
-            Some(*sum)
-        });
+    /// Returns the size of the first messages of a slice that fit into the inbox and the allowance.
+    fn fitting(&self, session: &Session, slice: &[Publication], allowance: usize) -> Size {
+        let sums = slice.iter().take(if self.is_hurried { usize::MAX } else { allowance }).scan(
+            Size::default(),
+            |sum, message| {
+                *sum = Size { messages: sum.messages + 1, bytes: sum.bytes + message.queued_bytes() };
+                Some(*sum)
+            },
+        );
         sums.take_while(|sum| self.has_room(session, *sum, 2)).last().unwrap_or_default()
     }
 
     /// Returns a parked reading that may go on: the inbox is no more than a quarter full, and its next message fits.
-    fn wake(&mut self, session: &Session) -> Option<Rest> {
+    fn wake(&mut self, session: &Session, allowance: usize) -> Option<Rest> {
         let (_, &(_, bytes)) = self.parked.first_key_value()?;
-        let has_room = self.has_room(session, Size { messages: 1, bytes: 0 }, 4)
+        let has_room = (allowance > 0 || self.is_hurried)
+            && self.has_room(session, Size { messages: 1, bytes: 0 }, 4)
             && self.has_room(session, Size { messages: 1, bytes }, 2);
         if !has_room || Arc::strong_count(&self.woken) > MAX_WOKEN {
             return None;
@@ -205,7 +235,17 @@ impl Readings {
     fn reader(&mut self, client: &str, owner: OwnerEpoch) -> Option<&mut Reader> {
         let new = || {
             let (wanted, queued, parked, begun, woken, is_hurried, proposed) = Default::default();
-            Reader { owner, wanted, queued, parked, begun, woken, is_hurried, proposed }
+            Reader {
+                owner,
+                wanted,
+                queued,
+                parked,
+                begun,
+                woken,
+                is_hurried,
+                proposed,
+                committed_before: InboxSeq::FIRST,
+            }
         };
         let reader = self.readers.entry(client.into()).or_insert_with(new);
         if reader.owner < owner {
@@ -302,8 +342,11 @@ impl Leader {
         let Some(reader) = term.readings.readers.get_mut(&*rest.client).filter(|_| !rest.ended.is_cancelled()) else {
             return;
         };
-        let found =
-            self.replica.state.lock().session_of(&rest.client).map(|(id, one)| (id, reader.fitting(one, &messages)));
+        let state = self.replica.state.lock();
+        let fitting =
+            |(id, session)| (id, reader.fitting(session, &messages, reader.allowance(&state, id, &term.deliveries)));
+        let found = state.session_of(&rest.client).map(fitting);
+        drop(state);
         let Some((id, size)) = found else { return };
         let mut last = false;
         if size.messages < messages.len() {
@@ -333,12 +376,17 @@ impl Leader {
     /// Reads the next slice after one was committed.
     pub(super) fn on_slice_committed(&self, term: &mut Term, rest: Rest, size: Size, outcome: &Outcome) {
         let reader = term.readings.readers.get_mut(&*rest.client).filter(|reader| reader.owner == rest.owner);
-        let Some(Reader { proposed, .. }) = reader else { return };
+        let Some(Reader { proposed, committed_before, .. }) = reader else { return };
         proposed.messages = proposed.messages.saturating_sub(size.messages);
         proposed.bytes = proposed.bytes.saturating_sub(size.bytes);
-        if let Some((_, session)) = self.replica.state.lock().session_of(&rest.client) {
-            self.wake_readings(term, session);
+        let state = self.replica.state.lock();
+        if let Some((id, session)) = state.session_of(&rest.client) {
+            if size.messages > 0 {
+                *committed_before = session.inbox.next();
+            }
+            self.wake_readings(term, &state, id);
         }
+        drop(state);
         match (rest.ended.is_cancelled(), outcome) {
             (false, Outcome::Known(true)) => self.read_slice(term, rest),
             // The subscription is gone, or another connection has taken the session.
@@ -348,9 +396,11 @@ impl Leader {
     }
 
     /// Lets parked readings of a session go on, as far as its inbox has room, and begins queued ones.
-    pub(super) fn wake_readings(&self, term: &mut Term, session: &Session) {
-        let client = &session.profile.client;
-        while let Some(rest) = term.readings.readers.get_mut(client).and_then(|reader| reader.wake(session)) {
+    pub(super) fn wake_readings(&self, term: &mut Term, state: &ShardState, id: SessionId) {
+        let Some(session) = state.session(id) else { return };
+        while let Some(reader) = term.readings.readers.get_mut(&session.profile.client)
+            && let Some(rest) = reader.wake(session, reader.allowance(state, id, &term.deliveries))
+        {
             self.read_slice(term, rest);
         }
         self.begin_queued(term, session);
@@ -361,12 +411,12 @@ impl Leader {
         let mut sessions = Vec::new();
         let is_waiting = |reader: &Reader| !reader.parked.is_empty() || !reader.queued.is_empty();
         for (client, reader) in term.readings.readers.iter_mut().filter(|(_, reader)| is_waiting(reader)) {
-            let Some((_, session)) = state.session_of(client) else { continue };
+            let Some((id, session)) = state.session_of(client) else { continue };
             reader.is_hurried |= !reader.parked.is_empty() && session.live_copies() > MAX_LIVE_COPIES;
-            sessions.push(session);
+            sessions.push(id);
         }
-        for session in sessions {
-            self.wake_readings(term, session);
+        for id in sessions {
+            self.wake_readings(term, state, id);
         }
     }
 }

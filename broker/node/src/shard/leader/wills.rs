@@ -16,10 +16,12 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::batch::Waiter;
 use super::delivery::Output;
 use super::{Leader, Term, send_all};
+use crate::session::CLAIM_TIMEOUT;
 use crate::shard::wire::FromShard;
 
 /// Bytes of the filters in an answer up to which earlier answers for the same session are not looked for.
@@ -60,8 +62,17 @@ pub(super) struct Wills {
 struct Topic {
     /// Numbers of its wills that are begun and not routed.
     unrouted: BTreeSet<u64>,
-    /// Answers to claims, each with the number of the last will that it waits for and with its client id; oldest first.
-    held: VecDeque<(u64, Box<str>, Output)>,
+    /// Oldest first.
+    held: VecDeque<HeldAnswer>,
+}
+
+/// The answer to a claim, which waits for wills.
+struct HeldAnswer {
+    /// Number of the last will that it waits for.
+    last: u64,
+    since: Instant,
+    client: Box<str>,
+    answer: Output,
 }
 
 impl Leader {
@@ -164,12 +175,26 @@ impl Wills {
         let bytes = filters_of(&mut answer).map(|filters| filters.iter().map(|one| size_of_val(one) + one.len()).sum());
         if bytes > Some(SMALL_FILTER_BYTES) {
             let held = self.topics.values_mut().flat_map(|topic| &mut topic.held);
-            for filters in held.filter(|(_, of, _)| *of == client).filter_map(|(.., answer)| filters_of(answer)) {
+            for filters in held.filter(|held| held.client == client).filter_map(|held| filters_of(&mut held.answer)) {
                 *filters = Vec::new();
             }
         }
-        self.topics.entry(topic).or_default().held.push_back((last, client, answer));
+        self.topics.entry(topic).or_default().held.push_back(HeldAnswer {
+            last,
+            since: Instant::now(),
+            client,
+            answer,
+        });
         None
+    }
+
+    /// Takes the answers for this topic whose CONNECT was refused long ago. A device that tries again and again would otherwise
+    /// leave one behind each time, for as long as the will waits.
+    pub(super) fn take_overdue(&mut self, topic: &str) -> Vec<Output> {
+        let key = self.key(topic);
+        let Some(topic) = self.topics.get_mut(&key) else { return Vec::new() };
+        let overdue = topic.held.partition_point(|held| held.since.elapsed() > 2 * CLAIM_TIMEOUT);
+        topic.held.drain(..overdue).map(|held| held.answer).collect()
     }
 
     /// Notes that a will is routed, and returns the answers that have waited for it.
@@ -177,8 +202,8 @@ impl Wills {
         let Some(topic) = self.topics.get_mut(&key) else { return Vec::new() };
         topic.unrouted.remove(&number);
         let oldest = topic.unrouted.first().copied().unwrap_or(self.begun + 1);
-        let ready = topic.held.partition_point(|(last, ..)| *last < oldest);
-        let answers = topic.held.drain(..ready).map(|(.., answer)| answer).collect();
+        let ready = topic.held.partition_point(|held| held.last < oldest);
+        let answers = topic.held.drain(..ready).map(|held| held.answer).collect();
         if topic.unrouted.is_empty() && topic.held.is_empty() {
             self.topics.remove(&key);
         }
@@ -243,6 +268,19 @@ mod tests {
         }
         let counts = routed(&mut wills, 1, "a").into_iter().map(|mut answer| filters_of(&mut answer).unwrap().len());
         assert_eq!(counts.collect::<Vec<_>>(), [0, 1000, 1000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_is_not_held_long_after_its_connect_has_given_up() {
+        let mut wills = Wills::new(8 << 20);
+        begin(&mut wills, 1, "a");
+        for attempt in 0..100 {
+            let overdue: Vec<_> = wills.take_overdue("a").into_iter().map(|(link, _)| link).collect();
+            assert_eq!(overdue, Vec::from_iter(u64::checked_sub(attempt, 3)));
+            assert!(wills.hold("a", "c".into(), (attempt, FromShard::Attached)).is_none());
+            tokio::time::advance(CLAIM_TIMEOUT).await;
+        }
+        assert_eq!(routed(&mut wills, 1, "a").len(), 3);
     }
 
     #[test]

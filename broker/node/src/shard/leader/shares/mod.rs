@@ -42,6 +42,14 @@ struct Taker {
     ticket: Option<u64>,
 }
 
+/// A connection that wants messages of a share. Its report is not kept: it would be out of date by the time of a `Join`.
+#[derive(Debug, Clone, Copy)]
+struct Opened {
+    link: LinkId,
+    owner: OwnerEpoch,
+    window: u16,
+}
+
 /// Handing out the messages of one share.
 #[derive(Debug, Default)]
 struct Handout {
@@ -87,9 +95,9 @@ pub(super) struct Shares {
     postponed: BTreeSet<ShareId>,
     /// Number from which the due shares are served: that of the first one that got nothing from a full link. So all get its room in turn.
     first: ShareId,
-    /// Connections whose session has the filter of a share but is no member, by client id. The `Join` of a former
-    /// connection may still be on its way. An entry ends with its connection or its link.
-    waiting: HashMap<Box<str>, Vec<(LinkId, HeldMember)>>,
+    /// The latest connection that was opened, member or not, by share and client id. A `Leave` and a `Join` of a former connection
+    /// may still be on their way. An entry ends with its connection or its link.
+    opened: HashMap<Box<str>, HashMap<Box<str>, Opened>>,
     /// When the awaited reports are complete; `None` if none are awaited, or the leader does not serve yet.
     reports_end: Option<Instant>,
 }
@@ -153,42 +161,48 @@ impl Shares {
     }
 
     /// Lets a connection take messages, or changes its window. Does nothing if a later connection of the client is known.
-    /// If the client is no member, the connection waits for [`open_waiting`](Self::open_waiting).
+    /// If the client is no member, the connection waits for [`on_join`](Self::on_join).
     pub(super) fn open(&mut self, link: LinkId, held: HeldMember, state: &ShardState) {
-        self.stop_waiting(&held.share, &held.client, held.owner);
-        let Some((id, share)) = joined_share(&held, state) else {
+        let clients = self.opened.entry(held.share.clone()).or_default();
+        if clients.get(&held.client).is_none_or(|known| known.owner <= held.owner) {
+            clients.insert(held.client.clone(), Opened { link, owner: held.owner, window: held.window });
+        }
+        self.add_taker(link, held, state);
+    }
+
+    /// Lets the open connection of a client take messages of a share that it has joined.
+    pub(super) fn on_join(&mut self, share: &str, client: &str, state: &ShardState) {
+        let opened = self.opened.get(share).and_then(|clients| clients.get(client));
+        let Some(&Opened { link, owner, window }) = opened else { return };
+        let (share, client) = (share.into(), client.into());
+        let held = HeldMember { share, client, owner, window, number: None, unacknowledged: BTreeSet::new() };
+        self.add_taker(link, held, state);
+    }
+
+    fn add_taker(&mut self, link: LinkId, held: HeldMember, state: &ShardState) {
+        let joined = state.share_of(&held.share).filter(|(_, share)| share.members.contains_key(&held.client));
+        let Some((id, share)) = joined else {
             info!(client_id = %held.client, filter = %held.share, "the session is no member of its shared subscription");
-            // Its report would be out of date by the time it is a member.
-            let held = HeldMember { number: None, unacknowledged: BTreeSet::new(), ..held };
-            self.waiting.entry(held.client.clone()).or_default().push((link, held));
             return;
         };
-        let handout = self.handouts.entry(id).or_default();
-        handout.open(link, held, id, &share.inbox);
+        self.handouts.entry(id).or_default().open(link, held, id, &share.inbox);
         self.due.insert(id);
     }
 
-    /// Lets the waiting connections of a client take messages of the shares that it has joined since.
-    pub(super) fn open_waiting(&mut self, client: &str, state: &ShardState) {
-        let waiting = self.waiting.get(client).into_iter().flatten();
-        let joined: Vec<_> = waiting.filter(|(_, held)| joined_share(held, state).is_some()).cloned().collect();
-        for (link, held) in joined {
-            self.open(link, held, state);
+    /// Removes a connection from `opened`.
+    fn forget(&mut self, share: &str, client: &str, owner: OwnerEpoch) {
+        let Some(clients) = self.opened.get_mut(share) else { return };
+        if clients.get(client).is_some_and(|opened| opened.owner == owner) {
+            clients.remove(client);
         }
-    }
-
-    /// Forgets that a connection waits to become a member of a share.
-    fn stop_waiting(&mut self, share: &str, client: &str, owner: OwnerEpoch) {
-        let Some(waiting) = self.waiting.get_mut(client) else { return };
-        waiting.retain(|(_, held)| held.owner != owner || *held.share != *share);
-        if waiting.is_empty() {
-            self.waiting.remove(client);
+        if clients.is_empty() {
+            self.opened.remove(share);
         }
     }
 
     /// Ends a connection's part in a share.
     pub(super) fn close(&mut self, share: &str, client: &str, owner: OwnerEpoch, state: &ShardState) {
-        self.stop_waiting(share, client, owner);
+        self.forget(share, client, owner);
         let Some((id, _)) = state.share_of(share) else { return };
         let Some(handout) = self.handouts.get_mut(&id) else { return };
         if handout.takers.get(client).is_some_and(|taker| taker.owner == owner) {
@@ -200,9 +214,9 @@ impl Shares {
     /// Ends the part of all connections behind a link that has ended. Their messages go to others after [`REPORT_TIME`],
     /// unless the node is back by then and reports them.
     pub(super) fn drop_link(&mut self, link: LinkId) {
-        self.waiting.retain(|_, waiting| {
-            waiting.retain(|(over, _)| *over != link);
-            !waiting.is_empty()
+        self.opened.retain(|_, clients| {
+            clients.retain(|_, opened| opened.link != link);
+            !clients.is_empty()
         });
         for handout in self.handouts.values_mut() {
             let gone = handout.takers.iter().filter(|(_, taker)| taker.link == link);
@@ -284,11 +298,6 @@ impl Shares {
         self.first = next_first.unwrap_or(self.first);
         handed
     }
-}
-
-/// Returns the share that a connection asks for, if its client is a member.
-fn joined_share<'a>(held: &HeldMember, state: &'a ShardState) -> Option<(ShareId, &'a Share)> {
-    state.share_of(&held.share).filter(|(_, share)| share.members.contains_key(&held.client))
 }
 
 impl Handout {

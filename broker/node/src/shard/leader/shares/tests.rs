@@ -34,7 +34,7 @@ impl World {
             options,
             limits: Limits { messages: 2000, bytes: 1 << 24, subscriptions: 10 },
         }));
-        self.shares.open_waiting(client, &self.state);
+        self.shares.on_join(SHARE, client, &self.state);
     }
 
     fn apply(&mut self, operation: Operation) {
@@ -210,13 +210,30 @@ fn a_connection_that_overtakes_its_join_gets_messages_unless_it_has_ended() {
     }
     world.shares.close(SHARE, "closes", OwnerEpoch::FIRST, &world.state);
     world.shares.drop_link(2);
-    assert_eq!(world.shares.waiting.len(), 1);
+    assert_eq!(world.shares.opened[SHARE].len(), 1);
     for client in ["stays", "closes", "unlinked"] {
         world.join(client, options(QoS::AtLeastOnce));
     }
     world.publish(2);
     assert_eq!(world.hand_out(), [to("stays", 0, false), to("stays", 1, false)]);
-    assert!(world.shares.waiting.is_empty());
+    world.shares.close(SHARE, "stays", OwnerEpoch::FIRST, &world.state);
+    assert!(world.shares.opened.is_empty());
+}
+
+/// A former connection has sent UNSUBSCRIBE and SUBSCRIBE, and their `Leave` and `Join` come late.
+#[test]
+fn a_connection_that_overtakes_a_leave_and_a_join_gets_messages() {
+    // The only member takes the share with it. One of two loses its turn.
+    for count in [1, 2] {
+        let mut world = World::new(&members()[..count]);
+        world.open("one", 1, 9, &[]);
+        let leave = Operation::Leave { share: SHARE.into(), client: "one".into(), owner: OwnerEpoch::FIRST };
+        world.state.apply(Entry { time: 0, operations: vec![leave] }, &mut BTreeMap::new());
+        assert_eq!(world.hand_out(), []);
+        world.join("one", options(QoS::AtLeastOnce));
+        world.publish(1);
+        assert_eq!(world.hand_out(), [to("one", 0, false)], "{count} members");
+    }
 }
 
 fn empty_item(sequence: InboxSeq, slot: &Slot, dup: bool) -> Item {
