@@ -1,6 +1,6 @@
 //! One broker of the cluster, as the rest of the process sees it: its sessions, its groups and its state.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -260,16 +260,17 @@ impl Node {
 
     /// Returns the voters that lack more than `IN_SYNC_LAG` entries, are not heard, or are no members any more, for each group
     /// that this node leads and that has such voters. A lost disk was in sync until its end, and its group has a copy less
-    /// until another voter has taken its place.
+    /// until another voter has taken its place. It is named by the member that has its ordinal now, if there is one.
     pub fn voters_behind(&self) -> BTreeMap<GroupId, Vec<NodeId>> {
-        let members: BTreeSet<NodeId> = self.members_by_ordinal().into_values().collect();
+        let members = self.members_by_ordinal();
         let behind = |group: GroupId| {
             let status = self.raft.status(group);
-            let is_behind = |node: &NodeId, lag: Option<u64>| {
-                status.voters.contains_key(node) && (lag.is_none_or(|lag| lag > IN_SYNC_LAG) || !members.contains(node))
+            let if_behind = |(node, lag): (&NodeId, &Option<u64>)| {
+                let member = members.get(&status.voters.get(node)?.ordinal);
+                let lags = lag.is_none_or(|lag| lag > IN_SYNC_LAG) || status.silent.contains(node);
+                (lags || member != Some(node)).then(|| *member.unwrap_or(node))
             };
-            let voters: Vec<NodeId> =
-                status.lag.iter().filter(|(node, lag)| is_behind(node, **lag)).map(|(node, _)| *node).collect();
+            let voters: Vec<NodeId> = status.lag.iter().filter_map(if_behind).collect();
             (!voters.is_empty()).then_some((group, voters))
         };
         self.groups_elected_for().filter_map(behind).collect()

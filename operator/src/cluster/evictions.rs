@@ -68,7 +68,7 @@ pub fn decide(nodes: &[Node], is_formed: bool, step: &Step, scale: &scale::Step,
 /// Returns whether the cluster can do without one member: all are in sync, or only one that does not run is not.
 fn spares_one(members: &[&Node], now: Timestamp) -> bool {
     let has_failed = |node: &Node| !node.is_ready() && (is_stuck(node) || is_unready_long(node, now));
-    is_settled(members.iter().copied()) || members.iter().any(|node| has_failed(node) && can_spare(members, node))
+    is_settled(members) || members.iter().any(|node| has_failed(node) && can_spare(members, node))
 }
 
 #[cfg(test)]

@@ -14,7 +14,8 @@ pub(super) fn at(second: i64) -> Timestamp {
     Timestamp::from_second(second).unwrap()
 }
 
-/// A node of three that serves with this template revision. Node 2 is the meta leader.
+/// A node of three that serves with this template revision. Node 2 is the meta leader, and node 0 leads the one group
+/// that the reports list.
 pub(super) fn node(ordinal: u32, revision: &str) -> Node {
     let pod =
         PodFacts { uid: format!("u{ordinal}"), ready: true, revision: Some(revision.into()), ..PodFacts::default() };
@@ -27,6 +28,7 @@ pub(super) fn node(ordinal: u32, revision: &str) -> Node {
         meta_leader: "n2".into(),
         members,
         groups: vec![GroupReplica { group: 0, has_leader: true }],
+        groups_led: u32::from(ordinal == 0),
         ..StatusReply::default()
     };
     Node { ordinal, name: format!("mosaic-{ordinal}"), pod: Some(pod), report: Some(report), problem: None }
@@ -58,6 +60,12 @@ pub(super) fn growing(members: u32, first: &str) -> Vec<Node> {
         pod.ready = report.ready;
     }
     nodes
+}
+
+/// Gives a node an empty disk that the cluster has not admitted.
+pub(super) fn empty_disk(node: &mut Node) {
+    let report = node.report.as_mut().unwrap();
+    *report = StatusReply { ordinal: node.ordinal, node_id: "empty".into(), ..StatusReply::default() };
 }
 
 /// Makes a node unready since this number of seconds.

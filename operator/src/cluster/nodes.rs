@@ -244,10 +244,19 @@ pub fn members_of(report: &StatusReply) -> u32 {
 }
 
 /// Returns the nodes that are members. Returns all nodes while no node knows of a member, as before the cluster is
-/// formed. A node that has not joined yet holds no data.
+/// formed. A node that has not joined yet holds no data. Nor does a retiring member that has lost its disk, and it never becomes
+/// ready: meta admits no ordinal beyond the size.
 pub fn members(nodes: &[Node]) -> Vec<&Node> {
     let joined = member_ordinals(nodes);
-    nodes.iter().filter(|node| joined.is_empty() || joined.contains(&node.ordinal)).collect()
+    let size = nodes.iter().filter_map(|node| Some(node.report.as_ref()?.cluster_size)).max().unwrap_or_default();
+    let is_refused = |node: &Node| (1..=node.ordinal).contains(&size) && has_unknown_disk(nodes, node);
+    nodes.iter().filter(|node| joined.is_empty() || joined.contains(&node.ordinal) && !is_refused(node)).collect()
+}
+
+/// Returns whether the node answers with a node id that no node lists as a member.
+fn has_unknown_disk(nodes: &[Node], node: &Node) -> bool {
+    let mut listed = nodes.iter().filter_map(|node| node.report.as_ref()).flat_map(|report| &report.members);
+    node.report.as_ref().is_some_and(|report| !listed.any(|member| member.node_id == report.node_id))
 }
 
 /// Returns the number of nodes that the kubelet reports as ready. Metrics and alerts count these: clients of a node that
@@ -293,17 +302,27 @@ pub(super) fn is_only_voter(nodes: &[Node], node: &Node) -> bool {
 
 /// Returns whether every node answers, knows the leader of every group of which it is a replica, and has all voters in
 /// sync in the groups that it leads. New members count as missing until they vote: before, the others have the only copies.
-pub fn is_settled<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> bool {
-    nodes.into_iter().all(|node| {
-        node.report.as_ref().is_some_and(|report| {
-            let is_led = report.groups.iter().all(|group| group.has_leader);
-            is_led && report.groups_out_of_sync == 0 && report.groups_changing == 0
-        })
-    })
+pub fn is_settled(members: &[&Node]) -> bool {
+    let reports = || members.iter().filter_map(|node| node.report.as_ref());
+    let groups: BTreeSet<u32> = reports().flat_map(|report| &report.groups).map(|group| group.group).collect();
+    // A node that was just elected, or that hands over and leaves, is known as the leader and may not report on the voters.
+    let led: usize = reports().map(|report| report.groups_led as usize).sum();
+    reports().count() == members.len()
+        && led >= groups.len()
+        && reports().all(|report| knows_leaders(report) && has_all_voters(report))
+}
+
+fn knows_leaders(report: &StatusReply) -> bool {
+    report.groups.iter().all(|group| group.has_leader)
+}
+
+/// Returns whether the groups that the node leads have the voters that they are to have, and all of these are in sync.
+fn has_all_voters(report: &StatusReply) -> bool {
+    report.groups_out_of_sync == 0 && report.groups_changing == 0
 }
 
 /// Returns whether the other members can serve without `one`: they are a majority, ready, and know the leaders of their
-/// groups, and no voter but `one` lacks entries.
+/// groups, and no voter but `one` lacks entries. A pod that is not ready may still lead groups, and then only it knows their voters.
 pub fn can_spare(members: &[&Node], one: &Node) -> bool {
     let others = || members.iter().copied().filter(|node| node.ordinal != one.ordinal);
     let reports = || others().filter_map(|node| node.report.as_ref());
@@ -315,7 +334,8 @@ pub fn can_spare(members: &[&Node], one: &Node) -> bool {
     };
     others().count() * 2 > members.len()
         && others().all(Node::is_ready)
-        && reports().all(|report| report.groups.iter().all(|group| group.has_leader) && only_one_is_behind(report))
+        && reports().all(|report| knows_leaders(report) && only_one_is_behind(report))
+        && one.report.as_ref().is_none_or(|report| report.groups_led == 0 || has_all_voters(report))
 }
 
 /// Returns whether these nodes lead all `groups` of the cluster, each with a majority behind it. Their reports alone do not show a

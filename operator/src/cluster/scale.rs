@@ -71,16 +71,15 @@ pub struct Sizes {
 /// name of an existing pod with a higher ordinal.
 pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) -> Step {
     let Sizes { wanted, applied, groups } = sizes;
-    // A node that has not joined holds no data. It may never become ready: meta admits no ordinal beyond the size.
-    let mut members = members(nodes);
-    // The same holds for a retiring member that has lost its disk. Its former node id leaves once no group needs it.
-    members.retain(|node| node.ordinal < wanted || !has_unknown_disk(nodes, node));
-    let nodes = &members;
+    let nodes = &members(nodes);
     let reports = || nodes.iter().filter_map(|node| node.report.as_ref());
     if let Some(pod) = stopping {
         return Step::Stopping { pod: pod.to_owned() };
     }
-    let gone = reports().flat_map(|report| &report.members).find(|member| member.ordinal >= applied);
+    // A node that is cut off from its peers goes on listing a member that has left.
+    let has_ready = reports().any(|report| report.ready);
+    let current = reports().filter(|report| report.ready || !has_ready);
+    let gone = current.flat_map(|report| &report.members).find(|member| member.ordinal >= applied);
     // The StatefulSet may have been made smaller by hand.
     let shrinks = applied > wanted || gone.is_some();
     // Before the first resize every report has 0, and any node may join.
@@ -106,12 +105,6 @@ pub fn next(nodes: &[Node], stopping: Option<&str>, sizes: Sizes, name: &str) ->
         Ok(()) => Step::RemovePod { replicas: applied - 1, pod: format!("{name}-{}", applied - 1) },
         Err(reason) => Step::Wait { reason },
     }
-}
-
-/// Returns whether the node answers with a node id that no node lists as a member.
-fn has_unknown_disk(nodes: &[Node], node: &Node) -> bool {
-    let mut listed = nodes.iter().filter_map(|node| node.report.as_ref()).flat_map(|report| &report.members);
-    node.report.as_ref().is_some_and(|report| !listed.any(|member| member.node_id == report.node_id))
 }
 
 /// Returns the number of pods of a cluster that is not formed. Its status may have been lost, so a node beyond `wanted`
@@ -142,7 +135,7 @@ fn retired(nodes: &[&Node], groups: u32) -> Result<(), String> {
         return Err(format!("{} is not ready, and no node leaves meanwhile", node.name));
     }
     moved(nodes, groups)?;
-    if is_settled(nodes.iter().copied()) { Ok(()) } else { Err(MOVING.to_owned()) }
+    if is_settled(nodes) { Ok(()) } else { Err(MOVING.to_owned()) }
 }
 
 /// Returns an error unless every group has a leader and the voters that it is to have.
@@ -162,7 +155,7 @@ fn wait(reason: String) -> Step {
 
 #[cfg(test)]
 mod tests {
-    use super::super::node_samples::{fail, nodes};
+    use super::super::node_samples::{empty_disk, fail, nodes};
     use super::*;
 
     /// Five nodes that know this size and have moved all groups.
@@ -259,9 +252,7 @@ mod tests {
     fn a_retiring_member_that_lost_its_disk_is_removed_once_the_groups_have_moved() {
         let lost = |ordinal: usize| {
             let mut nodes = five(3);
-            let report = nodes[ordinal].report.as_mut().unwrap();
-            (report.ready, report.cluster_size, report.members, report.groups) = (false, 0, vec![], vec![]);
-            report.node_id = "empty".into();
+            empty_disk(&mut nodes[ordinal]);
             nodes
         };
         assert!(waits(&decide(&lost(2), 3)), "node 2 stays, and joins again");
@@ -304,6 +295,27 @@ mod tests {
         fail(&mut nodes[4], 1, None);
         assert_eq!(unformed_pods(&nodes, 3, |_| true), 5, "node 4 does not answer");
         assert_eq!(unformed_pods(&nodes, 3, |node| node.ordinal < 3), 3, "they have no volumes");
+    }
+
+    #[test]
+    fn a_member_that_only_a_node_without_a_lease_still_lists_has_left() {
+        let mut nodes = five(4);
+        nodes.pop();
+        nodes[2].report.as_mut().unwrap().ready = false;
+        for ordinal in [0, 1, 3] {
+            nodes[ordinal].report.as_mut().unwrap().members.pop();
+        }
+        assert_eq!(decide(&nodes, 4), Step::Done);
+    }
+
+    #[test]
+    fn a_member_without_a_pod_is_named_while_no_node_is_ready() {
+        let mut nodes = five(3);
+        nodes.truncate(3);
+        for report in nodes.iter_mut().filter_map(|node| node.report.as_mut()) {
+            (report.ready, report.groups_led) = (false, 0);
+        }
+        assert!(decide(&nodes, 3).message().unwrap().contains("until mosaic-3 runs again"));
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Nodes that come back with an empty disk while the others run. Messages are counted.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto::JoinRequest;
 use covey_mqtt::session::{Ended, Published, Session};
 use covey_node::Obsolete;
-use covey_types::{GroupId, Ordinal};
+use covey_types::{GroupId, NodeId, Ordinal};
 use futures::future::join_all;
 
 use crate::client::Client;
@@ -213,12 +214,28 @@ async fn a_disk_that_is_lost_before_it_has_caught_up_does_not_hold_up_the_next()
     let is_learner =
         |group| (0..2).any(|ordinal| cluster.node(ordinal).group_status(group).learners.contains_key(&second));
     until("the second disk is a learner of every group", || cluster.node(0).groups().all(is_learner)).await;
+    // The first disk still votes. The operator knows a node only by its present disk, and may replace the one that is behind.
+    until("only the second disk is behind", || behind(&cluster, [0, 1]) == [second].into()).await;
     cluster.stop(2).await;
     cluster.lose_disk(2);
     cluster.links().heal();
     cluster.start(2).await;
     cluster.all_serve().await;
     cluster.settled().await;
+}
+
+/// Returns the voters that these nodes report as behind.
+fn behind(cluster: &TestCluster, ordinals: [usize; 2]) -> BTreeSet<NodeId> {
+    ordinals.into_iter().flat_map(|ordinal| cluster.node(ordinal).voters_behind().into_values().flatten()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_has_stopped_is_behind_although_it_lacks_no_entry() {
+    let mut cluster = Box::pin(one_shard::cluster(keep_clients)).await;
+    cluster.settled().await;
+    let stopped = cluster.node(1).id();
+    cluster.stop(1).await;
+    until("it is reported", || behind(&cluster, [0, 2]) == [stopped].into()).await;
 }
 
 /// The leader takes the request before it notices the cut, and never hears of another leader.

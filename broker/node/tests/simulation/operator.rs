@@ -129,12 +129,14 @@ impl Operator {
 
     fn next(&self, machines: &[Machine]) -> Step {
         let (pods, beyond) = machines.split_at(self.replicas);
-        let pods = self.pods_of_members(pods);
+        let pods = pods_of_members(pods);
         if pods.is_empty() || beyond.iter().any(|machine| machine.pod != Pod::Absent) {
             return Step::Wait;
         }
         let nodes: Vec<&Node> = pods.iter().copied().filter_map(Machine::answering).collect();
-        let gone = members_of(nodes.iter().copied()).into_iter().find(|(ordinal, _)| *ordinal >= self.replicas);
+        let has_ready = pods.iter().copied().any(Machine::is_ready);
+        let current = pods.iter().copied().filter(|pod| pod.is_ready() || !has_ready).filter_map(Machine::answering);
+        let gone = members_of(current).into_iter().find(|(ordinal, _)| *ordinal >= self.replicas);
         let (shrinks, are_ready) =
             (self.replicas > self.wanted || gone.is_some(), pods.iter().copied().all(Machine::is_ready));
         let wanted: u32 = self.wanted.try_into().unwrap();
@@ -154,17 +156,6 @@ impl Operator {
         }
     }
 
-    /// Returns the pods whose ordinals have a member, except one that is to retire and has lost its disk.
-    fn pods_of_members<'a>(&self, pods: &'a [Machine]) -> Vec<&'a Machine> {
-        let members = members_of(pods.iter().filter_map(Machine::answering));
-        let is_unknown = |node: &Node| members.iter().all(|(_, member)| *member != node.id());
-        let counts = |ordinal: usize| {
-            members.iter().any(|(listed, _)| *listed == ordinal)
-                && (ordinal < self.wanted || !pods[ordinal].answering().is_some_and(is_unknown))
-        };
-        pods.iter().enumerate().filter(|(ordinal, _)| counts(*ordinal)).map(|(_, pod)| pod).collect()
-    }
-
     /// Sends the change to the first pod that is ready, if the next request is due. A later look shows its effect.
     fn tell(&mut self, pods: &[Machine], change: Change) {
         if now() < self.next_request {
@@ -181,6 +172,18 @@ impl Operator {
             info!(?change, ?answer, "request of the operator");
         });
     }
+}
+
+/// Returns the pods whose ordinals have a member, except one that retires and has lost its disk.
+fn pods_of_members(pods: &[Machine]) -> Vec<&Machine> {
+    let members = members_of(pods.iter().filter_map(Machine::answering));
+    let size = pods.iter().filter_map(Machine::answering).filter_map(Node::cluster_size).max();
+    let is_unknown = |node: &Node| members.iter().all(|(_, member)| *member != node.id());
+    let counts = |ordinal: usize| {
+        members.iter().any(|(listed, _)| *listed == ordinal)
+            && (size.is_none_or(|size| ordinal < size as usize) || !pods[ordinal].answering().is_some_and(is_unknown))
+    };
+    pods.iter().enumerate().filter(|(ordinal, _)| counts(*ordinal)).map(|(_, pod)| pod).collect()
 }
 
 /// Returns ordinal and id of each member that one of the nodes lists.

@@ -141,7 +141,8 @@ impl World {
         let is_settled = |node: &Node| node.groups_changing().next().is_none() && node.voters_behind().is_empty();
         self.operator.as_ref().is_none_or(Operator::is_done)
             && self.machines[..self.pods()].iter().all(Machine::has_lease)
-            && self.nodes().all(|node| is_settled(node) && node.groups().all(|group| led.contains(&group)))
+            && self.machines.iter().all(|machine| machine.inspect(is_settled).unwrap_or(true))
+            && self.nodes().all(|node| node.groups().all(|group| led.contains(&group)))
     }
 
     pub(crate) fn run_for(&mut self, time: Duration) {

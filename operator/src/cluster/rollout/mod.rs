@@ -113,7 +113,7 @@ pub fn next(nodes: &[Node], revision: Option<&str>, terms: &Terms, now: Timestam
     if let Some(step) = current.find_map(|node| lacks_certificate(node, &outdated)) {
         return step;
     }
-    if !is_settled(members.iter().copied()) {
+    if !is_settled(&members) {
         return wait("a group changes its voters, or has one that is not in sync");
     }
     if let Some(node) = nodes::awaited(nodes, now) {

@@ -2,7 +2,7 @@
 
 use covey_contract::proto::{ListenerCertificate, StatusReply};
 
-use super::super::node_samples::{NOW, at, fail, growing, node, nodes};
+use super::super::node_samples::{NOW, at, empty_disk, fail, growing, node, nodes};
 use super::*;
 
 const TERMS: Terms = Terms { is_formed: true, min_ready: SignedDuration::from_secs(10), postponement: None };
@@ -129,6 +129,40 @@ fn a_pod_that_stays_unready_is_kept_while_another_lacks_entries_that_it_may_have
     assert_eq!(replaced(&nodes), Some((0, false)));
     nodes[1].report.as_mut().unwrap().voters_behind.push("n2".into());
     assert!(waits(&nodes));
+}
+
+#[test]
+fn a_pod_that_stays_unready_is_kept_while_it_leads_a_group_whose_other_voters_lack_entries() {
+    for (changing, out_of_sync, expected) in [(1, 0, None), (0, 1, None), (0, 0, Some((0, false)))] {
+        let mut nodes = growing(3, "old");
+        let report = nodes[0].report.clone().unwrap();
+        fail(&mut nodes[0], 61, None);
+        let report = StatusReply { groups_changing: changing, groups_out_of_sync: out_of_sync, ..report };
+        nodes[0].report = Some(report.clone());
+        assert_eq!(replaced(&nodes), expected, "{changing} changing, {out_of_sync} out of sync");
+        nodes[0].report = Some(StatusReply { groups_led: 0, ..report });
+        assert_eq!(replaced(&nodes), Some((0, false)), "it is cut off, and the others have elected its successor");
+    }
+}
+
+#[test]
+fn no_pod_is_replaced_while_no_node_reports_on_the_voters_of_a_group() {
+    let mut nodes = nodes(["old", "old", "old"]);
+    nodes[0].report.as_mut().unwrap().groups_led = 0;
+    assert!(waits(&nodes));
+}
+
+#[test]
+fn a_retiring_member_with_an_empty_disk_does_not_hold_up_the_replacement_of_another() {
+    for (size, expected) in [(3, Some((1, false))), (5, None)] {
+        let mut nodes = nodes(["old"; 5]);
+        for node in &mut nodes {
+            node.report.as_mut().unwrap().cluster_size = size;
+        }
+        empty_disk(&mut nodes[4]);
+        fail(&mut nodes[1], 61, None);
+        assert_eq!(replaced(&nodes), expected, "{size}");
+    }
 }
 
 #[test]
