@@ -28,6 +28,7 @@ pub mod review;
 pub mod rotation;
 pub mod run;
 pub mod scrape;
+mod silence;
 pub mod user;
 mod user_changes;
 mod watches;

@@ -60,37 +60,29 @@ impl Report {
     }
 }
 
-/// Ensures that the authority and the certificates exist and are current, and takes the next step of a rotation. Returns
-/// the operator's credentials for the brokers.
+/// Result of [`ensure`].
+pub(crate) struct Ensured {
+    /// The operator's credentials for the brokers.
+    pub(crate) credentials: Credentials,
+    pub(crate) report: Report,
+    /// Why a due change was not written. The other fields then describe the certificates that brokers still have.
+    pub(crate) failure: Option<apply::Error>,
+}
+
+/// Ensures that the authority and the certificates exist and are current, and takes the next step of a rotation.
 ///
 /// # Errors
-/// If a Secret cannot be read or written, or the authority's Secret belongs to another object or is unusable.
+/// If a Secret cannot be read, the first certificates cannot be written, or the authority's Secret belongs to another object or is
+/// unusable.
 pub(crate) async fn ensure(
     context: &Context,
     cluster: &Basics,
     inputs: &Inputs,
     memory: &Memory,
     now: Timestamp,
-) -> Result<(Credentials, Report), Error> {
+) -> Result<Ensured, Error> {
     let stored = authority(&context.client, cluster, inputs.peer_ca.as_ref(), now).await?;
-    // A certificate contains the cluster's uid, so one that this cluster does not own cannot be used.
-    let wanted = build::peer_tls_metadata(cluster);
-    let own = inputs.peer_tls.as_ref();
-    let own = own.filter(|secret| matches!(ownership_of(&wanted, Some(*secret)), Ownership::Owned { .. }));
-    let read = |key| own.map(|secret| text(secret, key)).unwrap_or_default();
-    let mut certificates = Certificates {
-        authority: parse(cluster, &stored, names::TLS_CERT, names::TLS_KEY)?,
-        next: match text(&stored, build::NEXT_CERT).as_str() {
-            "" => None,
-            _ => Some(parse(cluster, &stored, build::NEXT_CERT, build::NEXT_KEY)?),
-        },
-        brokers: Leaf { certificate: read(names::TLS_CERT), key: read(names::TLS_KEY) },
-        trusted: read(names::TLS_CA),
-        operator: memory.credentials.as_ref().map(|known| known.leaf.clone()),
-    };
-    let revision = |certificates: &Certificates| {
-        tls::revision(certificates.brokers.certificate.as_bytes(), certificates.trusted.as_bytes())
-    };
+    let mut certificates = load(cluster, &stored, inputs, memory.credentials.as_ref().map(|known| known.leaf.clone()))?;
     let before = revision(&certificates);
     let in_use = memory.certificates_in_use.as_ref() == Some(&before);
     let asked = stored.annotations().get(names::ANNOTATION_ROTATE_CA);
@@ -98,31 +90,65 @@ pub(crate) async fn ensure(
     let had_next = certificates.next.is_some();
     certificates.advance(&cluster.uid, in_use, is_asked, now)?;
 
-    if had_next != certificates.next.is_some() {
-        // While a rotation is under way, another value of the annotation waits for its end.
-        let asked = if had_next { asked } else { cluster.rotate_ca.as_ref() };
-        let wanted = build::peer_ca_secret(cluster, &certificates.authority, certificates.next.as_ref(), asked);
-        apply::apply_secret(context, &wanted, Some(&stored)).await?;
-        let phase = certificates.phase().map(Phase::text);
-        tracing::info!(cluster = %cluster.name, phase, "the peer authority is being replaced");
+    let written = async {
+        if had_next != certificates.next.is_some() {
+            // While a rotation is under way, another value of the annotation waits for its end.
+            let asked = if had_next { asked } else { cluster.rotate_ca.as_ref() };
+            let wanted = build::peer_ca_secret(cluster, &certificates.authority, certificates.next.as_ref(), asked);
+            apply::apply_secret(context, &wanted, Some(&stored)).await?;
+            let phase = certificates.phase().map(Phase::text);
+            tracing::info!(cluster = %cluster.name, phase, "the peer authority is being replaced");
+        }
+        if before != revision(&certificates) {
+            let wanted = build::peer_tls_secret(cluster, &certificates.brokers, &certificates.trusted);
+            apply::apply_secret(context, &wanted, inputs.peer_tls.as_ref()).await?;
+        }
+        Ok::<_, apply::Error>(())
+    };
+    let mut failure = written.await.err();
+    if failure.is_some() {
+        certificates = load(cluster, &stored, inputs, certificates.operator)?;
     }
-    let after = revision(&certificates);
-    if before != after {
-        let wanted = build::peer_tls_secret(cluster, &certificates.brokers, &certificates.trusted);
-        apply::apply_secret(context, &wanted, inputs.peer_tls.as_ref()).await?;
+    if let Some(error) = failure.take_if(|_| certificates.trusted.is_empty()) {
+        return Err(error.into());
     }
     let leaf = match &certificates.operator {
         Some(leaf) => leaf.clone(),
         None => certificates.authority.issue_operator(&cluster.uid, now)?,
     };
     let report = Report {
-        revision: after,
+        revision: revision(&certificates),
         phase: certificates.phase(),
         authority_ends: not_after(certificates.authority.certificate()),
         brokers_end: not_after(&certificates.brokers.certificate),
         operator_ends: not_after(&leaf.certificate),
     };
-    Ok((Credentials { cluster_uid: cluster.uid.clone(), ca: certificates.trusted, leaf }, report))
+    let credentials = Credentials { cluster_uid: cluster.uid.clone(), ca: certificates.trusted, leaf };
+    Ok(Ensured { credentials, report, failure })
+}
+
+/// Returns the certificates as the Secrets have them, with this one of the operator. `stored` is the Secret of the authority.
+fn load(cluster: &Basics, stored: &Secret, inputs: &Inputs, operator: Option<Leaf>) -> Result<Certificates, Error> {
+    // A certificate contains the cluster's uid, so one that this cluster does not own cannot be used.
+    let wanted = build::peer_tls_metadata(cluster);
+    let own = inputs.peer_tls.as_ref();
+    let own = own.filter(|secret| matches!(ownership_of(&wanted, Some(*secret)), Ownership::Owned { .. }));
+    let read = |key| own.map(|secret| text(secret, key)).unwrap_or_default();
+    Ok(Certificates {
+        authority: parse(cluster, stored, names::TLS_CERT, names::TLS_KEY)?,
+        next: match text(stored, build::NEXT_CERT).as_str() {
+            "" => None,
+            _ => Some(parse(cluster, stored, build::NEXT_CERT, build::NEXT_KEY)?),
+        },
+        brokers: Leaf { certificate: read(names::TLS_CERT), key: read(names::TLS_KEY) },
+        trusted: read(names::TLS_CA),
+        operator,
+    })
+}
+
+/// Identifies the files that brokers mount.
+fn revision(certificates: &Certificates) -> String {
+    tls::revision(certificates.brokers.certificate.as_bytes(), certificates.trusted.as_bytes())
 }
 
 /// Returns the Secret of the authority, and creates it if there is none.

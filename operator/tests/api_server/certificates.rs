@@ -1,17 +1,23 @@
 //! The peer authority is replaced while the nodes read their files late, one after the other.
 
 use covey_contract::names;
+use covey_operator::cluster::reconcile::reconcile;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::json;
 
-use super::passes::{condition, context, create_cluster, pass};
+use super::passes::{condition, context, create_cluster, create_user, pass};
 use super::{broker, clusters, started};
 
 async fn trusted(client: &Client) -> String {
     let secret = Api::<Secret>::namespaced(client.clone(), "default").get("prod-peer-tls").await.unwrap();
     String::from_utf8(secret.data.unwrap()[names::TLS_CA].0.clone()).unwrap()
+}
+
+async fn ask_for_rotation(client: &Client) {
+    let ask = Patch::Merge(json!({"metadata": {"annotations": {names::ANNOTATION_ROTATE_CA: "1"}}}));
+    clusters(client).patch("prod", &PatchParams::default(), &ask).await.unwrap();
 }
 
 async fn rotation(client: &Client) -> Option<String> {
@@ -35,8 +41,7 @@ async fn an_authority_is_replaced_while_the_operator_reaches_every_node() {
     }
     assert_eq!(condition(client, "Ready").await.reason, "AllNodesReady");
     let first = trusted(client).await;
-    let ask = Patch::Merge(json!({"metadata": {"annotations": {names::ANNOTATION_ROTATE_CA: "1"}}}));
-    clusters(client).patch("prod", &PatchParams::default(), &ask).await.unwrap();
+    ask_for_rotation(client).await;
 
     let mut phases = vec![];
     for _ in 0..4 {
@@ -61,4 +66,22 @@ async fn an_authority_is_replaced_while_the_operator_reaches_every_node() {
         pass(&operator).await;
     }
     assert_eq!(trusted(client).await, last, "the annotation asks once");
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_new_operator_reaches_the_nodes_although_their_certificates_cannot_be_written() {
+    let server = started().await;
+    let client = &server.client;
+    create_cluster(client, json!({"replicas": 1})).await;
+    pass(&context(client)).await;
+    let node = broker::start(client, 0, "").await;
+    pass(&context(client)).await;
+    let (secrets, params) = (Api::<Secret>::namespaced(client.clone(), "default"), PatchParams::default());
+    secrets.patch("prod-peer-tls", &params, &Patch::Merge(json!({"immutable": true}))).await.unwrap();
+    ask_for_rotation(client).await;
+    create_user(client, "press", json!({})).await;
+    let failed = Box::pin(reconcile(&context(client), "default", "prod")).await.unwrap_err();
+    assert!(failed.to_string().contains("prod-peer-tls"), "{failed}");
+    assert_eq!(node.state.lock().users, ["press"]);
 }

@@ -116,13 +116,13 @@ async fn pass(context: &Arc<Context>, key: &Key, version: Option<&str>) -> Resul
     // Without certificates the pass continues with the last known ones or without any, as far as that is possible.
     let certificates = certificates::ensure(context, &basics, &inputs, &memory, Timestamp::now()).await;
     let certificates = match certificates {
-        Ok((credentials, report)) => {
+        Ok(certificates::Ensured { credentials, report, failure }) => {
             if memory.credentials.as_ref() != Some(&credentials) {
                 memory.clients.clear();
                 memory.credentials = Some(credentials);
             }
             memory.certificates = Some(report);
-            Ok(())
+            failure.map_or(Ok(()), Err)
         }
         Err(error) => Err(error.into()),
     };
