@@ -2977,7 +2977,7 @@ spec:
                         properties:
                           expires:
                             default: ""
-                            description: End of its validity, RFC 3339.
+                            description: When it or one of its intermediates expires, whichever is first; RFC 3339.
                             type: string
                           listener:
                             default: ""

@@ -79,7 +79,7 @@ pub mod reason {
     pub const NAME_TAKEN: &str = "NameTaken";
     /// At least one node serves clients and every group has a leader.
     pub const SERVING: &str = "Serving";
-    /// No node is ready, or the quorum is not healthy.
+    /// No node is ready, the quorum is not healthy, or the Service leads to HAProxy and no pod of it is ready.
     pub const NOT_SERVING: &str = "NotServing";
     /// No node is being started or replaced.
     pub const SETTLED: &str = "Settled";

@@ -194,7 +194,7 @@ pub struct PresentedCertificate {
     pub listener: String,
     /// SHA-256 of the certificate, 64 hexadecimal digits.
     pub sha256: String,
-    /// End of its validity, RFC 3339.
+    /// When it or one of its intermediates expires, whichever is first; RFC 3339.
     pub expires: String,
 }
 

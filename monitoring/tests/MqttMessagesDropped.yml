@@ -16,3 +16,13 @@ tests:
     eval_time: 6m
     exp_samples:
     - {labels: '{alertname="MqttMessagesDropped",severity="warning",namespace="iot",mqtt_cluster="prod",reason="qos0_slow"}', value: 1}
+# The broker itself does not keep up with the publishers.
+- interval: 30s
+  input_series:
+  - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
+  - {series: 'mqtt_broker_messages_dropped_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",qos="0",reason="publish_queue_full"}', values: '0+30x40'}
+  promql_expr_test:
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 6m
+    exp_samples:
+    - {labels: '{alertname="MqttMessagesDropped",severity="warning",namespace="iot",mqtt_cluster="prod",reason="publish_queue_full"}', value: 1}

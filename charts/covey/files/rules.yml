@@ -268,7 +268,7 @@ groups:
   - alert: MqttMessagesDropped
     expr: >-
       sum by (namespace, mqtt_cluster, reason)
-      (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large"}[5m])) > {raise}
+      (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full"}[5m])) > {raise}
     for: 5m
     labels:
       kubernetes_operator_part_of: covey

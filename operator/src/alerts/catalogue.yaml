@@ -416,17 +416,20 @@ alerts:
   threshold: {raise: 0.1}
   expr: >-
     sum by (namespace, mqtt_cluster, reason)
-    (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large"}[5m])) > {raise}
+    (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full"}[5m])) > {raise}
   summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} drops messages ({{ $labels.reason }})'
   description: '{{ $value | humanize }} messages a second are dropped for {{ $labels.reason }}; {raise} are allowed.'
-  meaning: Messages are dropped continuously, because a subscriber reads QoS 0 too slowly or accepts only smaller packets.
+  meaning: >-
+    Messages are dropped continuously, because a subscriber reads QoS 0 too slowly or accepts only smaller packets, or because
+    the brokers do not keep up with the publishers.
   steps:
   - panel "Dropped by reason" shows the reason
   - qos0_slow means that subscribers read QoS 0 too slowly; too_large means that a message is larger than the Maximum Packet Size of its subscriber
+  - publish_queue_full means that QoS 0 messages come faster than a shard or another broker takes them, or wait behind retained or QoS 2 publishes of their client; look at the CPU of the brokers, the network between them, and MqttFsyncSlow
   - queue_full and peer_unreachable have alerts of their own (MqttSessionMissedMessages, MqttPeerDeliveryDropped)
   avoid: Do not raise limits before the client that causes it is known.
   clients: >-
-    Subscribers at QoS 0 miss messages (qos0_slow). A subscriber whose Maximum Packet Size is too
+    Subscribers at QoS 0 miss messages (qos0_slow, publish_queue_full). A subscriber whose Maximum Packet Size is too
     small does not get the large messages (too_large), at any QoS.
   resolved: The panel "Dropped by reason" shows no such drops for 5 minutes.
   panels: [Dropped by reason, Publishes sent]
@@ -928,14 +931,14 @@ alerts:
   description: '{{ $value }} brokers find a Secret of listener {{ $labels.listener }} missing, damaged or expired. They keep the former certificate until they restart.'
   meaning: >-
     A Secret that listeners[].tls names is missing or cannot be parsed, its key does not belong to its certificate, or its new
-    certificate has expired. Brokers go on with what they loaded before. They have it in memory only. Or a revocation
-    list of clients has ended or has a wrong signature.
+    certificate has expired. Brokers go on with what they loaded before. They have it in memory only. Or the certificate in
+    use has expired, or a revocation list of clients has ended or has a wrong signature.
   steps:
   - read the reason with `kubectl -n NAMESPACE get mqttcluster CLUSTER -o jsonpath='{.status.conditions[?(@.type=="TlsReady")].message}'`
   - correct the Secret that it names; brokers use it within about a minute
   avoid: Do not restart brokers or start a rollout first. A broker that restarts loses the former certificate.
   clients: >-
-    Nothing, on a broker that has a former certificate. On one without, TLS handshakes with this listener fail. With
+    Nothing, on a broker that has a former certificate which is still valid. On one without, TLS handshakes with this listener fail. With
     a revocation list that is not valid, they fail for all clients with a certificate of its authority.
   panels: [Certificates]
   resolved: Condition TlsReady is True.
@@ -952,7 +955,7 @@ alerts:
   meaning: >-
     With listener=peer it is the certificate that brokers use among themselves. The operator renews it 30 days before its end;
     that did not happen, or the broker still has the old one. Any other listener presents the certificate of its Secret
-    (listeners[].tls.secretName) to clients; cert-manager or a person renews it.
+    (listeners[].tls.secretName) to clients; cert-manager or a person renews it. An intermediate in that Secret counts too.
   steps:
   - for a listener of clients, `kubectl -n NAMESPACE get mqttcluster CLUSTER -o jsonpath='{.status.conditions[?(@.type=="TlsReady")].message}'`, and put a new certificate into the Secret that it names; no restart is needed
   - for peer, check that the operator runs; it renews the certificates between brokers
@@ -1059,7 +1062,7 @@ alerts:
   avoid: Do not restart brokers because of it.
   clients: >-
     Nothing. Brokers need no operator to run, to elect leaders and to rejoin. Users that were deleted keep their access
-    until the operator is back.
+    until the operator is back. Tokens of a ServiceAccount are refused if the API server begins to sign them with a new key.
   resolved: The pod is ready, and the target of the job mqtt-operator is up in Prometheus.
   samples:
   - step: 1

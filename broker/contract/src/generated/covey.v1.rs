@@ -92,7 +92,7 @@ pub struct ListenerCertificate {
     /// SHA-256 of the certificate, 64 hexadecimal digits; empty if the listener has none.
     #[prost(string, tag = "2")]
     pub sha256: ::prost::alloc::string::String,
-    /// End of its validity in seconds since the Unix epoch; 0 if the listener has none.
+    /// Earliest end of its validity or that of an intermediate, in seconds since the Unix epoch; 0 if the listener has none.
     #[prost(int64, tag = "3")]
     pub not_after: i64,
     /// Why the files of the listener are not used; empty if they are.

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 
 use self::quorum::{at_risk, is_out_of_reach, out_of_reach, quorum, without_quorum};
 use super::growth::Growth;
-use super::nodes::Node;
+use super::nodes::{Node, takes_clients};
 use super::postponement::Postponement;
 use super::problem::Cause;
 use super::rollout::{Step, outdated};
@@ -265,8 +265,11 @@ fn drafts(observed: &Observed<'_>, ready: usize, quorum: &Quorum) -> Vec<Draft> 
             (reason::QUORUM, message)
         }
     };
-    let serving = ready > 0 && healthy;
-    let available = if serving {
+    // HAProxy is also not ready while no broker is, and then that is the cause.
+    let closed = without_entrance(observed).filter(|_| ready > 0 && healthy);
+    let available = if let Some(message) = closed {
+        Draft::new(condition::AVAILABLE, Some(false), reason::NOT_SERVING, message)
+    } else if ready > 0 && healthy {
         Draft::new(condition::AVAILABLE, Some(true), reason::SERVING, format!("{ready} of {all} nodes serve clients"))
     } else if is_unknown {
         Draft::new(condition::AVAILABLE, None, quorum_reason, quorum_message.clone())
@@ -294,7 +297,7 @@ fn drafts(observed: &Observed<'_>, ready: usize, quorum: &Quorum) -> Vec<Draft> 
         ready_draft(observed, ready),
         available,
         rollout::progressing(observed, ready),
-        degraded(observed, ready, &quorum),
+        degraded(observed, ready, &quorum, closed),
         quorum,
         access::synced(observed),
         alerting(observed),
@@ -304,6 +307,16 @@ fn drafts(observed: &Observed<'_>, ready: usize, quorum: &Quorum) -> Vec<Draft> 
         paused,
     ];
     always.into_iter().chain(tls::ready(observed)).collect()
+}
+
+/// Returns why no client can connect, if the Service leads to HAProxy, no pod of it is ready, and the operator may not turn the
+/// Service to the brokers.
+fn without_entrance(observed: &Observed<'_>) -> Option<&'static str> {
+    let name = observed.cluster.metadata.name.as_deref().unwrap_or_default();
+    let is_closed = listeners::leads_to_proxy(name, observed.service) && !observed.entrance.iter().any(takes_clients);
+    (is_closed && (observed.paused || observed.blocked.is_some())).then_some(
+        "no pod of HAProxy is ready, and the Service is not turned to the brokers while the spec is paused or invalid",
+    )
 }
 
 /// Returns what prevents the spec from being applied, if anything, as a reason and a message.
@@ -388,10 +401,13 @@ fn why(node: &Node) -> String {
     }
 }
 
-fn degraded(observed: &Observed<'_>, ready: usize, quorum: &Draft) -> Draft {
+fn degraded(observed: &Observed<'_>, ready: usize, quorum: &Draft, closed: Option<&str>) -> Draft {
     let draft = |reason, message| Draft::new(condition::DEGRADED, Some(true), reason, message);
     if let Some((reason, message)) = obstacle(observed) {
         return draft(reason, message);
+    }
+    if let Some(message) = closed {
+        return draft(reason::NOT_SERVING, message.to_owned());
     }
     if let Step::Stopped { reason: why } | Step::Refused { reason: why } = observed.step {
         return draft(reason::NEW_TEMPLATE_FAILS, why.clone());

@@ -2,11 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use covey_contract::proto::StatusReply;
 use covey_crds::Quorum;
 
 use super::super::nodes::{self, Node};
 use super::super::problem::Cause;
 use super::{Observed, Phase};
+
+/// Number of the meta group in a report.
+const META: u32 = 0;
 
 /// Returns whether a majority is in contact, as the status shows it.
 pub(super) fn quorum(observed: &Observed<'_>) -> Quorum {
@@ -21,23 +25,31 @@ pub(super) fn quorum(observed: &Observed<'_>) -> Quorum {
         Phase::AllDisksEmpty => "Lost",
         Phase::Foreign { .. } | Phase::TooFew { .. } => "Unknown",
         Phase::Formed if reports.is_empty() || is_out_of_reach(nodes) => "Unknown",
-        Phase::Formed if in_touch.len() * 2 <= nodes.len() => "Lost",
+        Phase::Formed if !has_majority(nodes) => "Lost",
         Phase::Formed if leaderless > 0 || in_touch.len() < nodes.len() => "Degraded",
         Phase::Formed => "Healthy",
     };
     Quorum { state: state.into(), meta_leader: leader.map(|node| node.name.clone()), leaderless_groups: leaderless }
 }
 
-/// Returns whether the node reports that it is in contact with the others.
+/// Returns whether the node reports that it is in contact with the others. One that is cut off goes on naming the last leader.
 fn is_in_touch(node: &Node) -> bool {
-    node.report.as_ref().is_some_and(|report| report.member && !report.meta_leader.is_empty())
+    let is_cut_off = |report: &StatusReply| report.groups.iter().any(|one| one.group == META && !one.has_leader);
+    node.report.as_ref().is_some_and(|report| report.member && !report.meta_leader.is_empty() && !is_cut_off(report))
+}
+
+/// Returns whether most members report that they are in contact. Nodes that have not joined do not count. Of two members only the
+/// leader votes, so that one is enough.
+fn has_majority(nodes: &[Node]) -> bool {
+    let members = nodes::members(nodes);
+    let in_touch = || members.iter().filter(|node| is_in_touch(node));
+    in_touch().count() * 2 > members.len() || in_touch().any(|node| nodes::is_only_voter(nodes, node))
 }
 
 /// Returns whether no majority reports that it is in contact, while some nodes that do not answer are ready according to
 /// the kubelet. A node is ready only while a majority renews its lease, so the majority is probably there.
 pub(super) fn is_out_of_reach(nodes: &[Node]) -> bool {
-    let in_touch = nodes.iter().filter(|node| is_in_touch(node)).count();
-    in_touch * 2 <= nodes.len() && nodes.iter().any(Node::is_unreachable)
+    !has_majority(nodes) && nodes.iter().any(Node::is_unreachable)
 }
 
 /// Returns a warning if the loss of one node or machine would end the majority of a cluster that has several nodes.
@@ -45,7 +57,7 @@ pub(super) fn at_risk(nodes: &[Node]) -> Option<String> {
     let members = nodes::members(nodes);
     let all = members.len();
     if all == 2 {
-        return Some("only 2 nodes are members, and the loss of either stops the cluster".to_owned());
+        return Some("only 2 nodes are members, and the loss of the one that votes stops the cluster".to_owned());
     }
     let mut machines: BTreeMap<&str, usize> = BTreeMap::new();
     for machine in members.iter().filter_map(|node| node.pod.as_ref()?.machine.as_deref()) {

@@ -45,7 +45,7 @@ pub(super) fn ready(observed: &Observed<'_>) -> Option<Draft> {
         }
     }
     let sentence = |((listener, problem, is_refusing, secret), nodes): ((&String, &String, bool, &str), Vec<&str>)| {
-        let effect = if is_refusing { "clients are refused" } else { "the former certificate stays in use" };
+        let effect = if is_refusing { "clients are refused" } else { "the broker keeps what it has loaded" };
         format!("listener {listener} on {}: {problem}; {effect}; check Secret {secret}", nodes.join(", "))
     };
     let sentences: Vec<String> = problems.into_iter().map(sentence).collect();

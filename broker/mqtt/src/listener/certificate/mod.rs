@@ -102,6 +102,8 @@ pub(super) struct Material {
     /// SHA-256 of the certificate.
     fingerprint: String,
     /// End of the certificate's validity, in seconds since the Unix epoch.
+    own_end: i64,
+    /// Earliest end of the validity of the certificate and its intermediates, in seconds since the Unix epoch.
     not_after: i64,
 }
 
@@ -122,7 +124,7 @@ struct Files {
 pub struct CertificateStatus {
     /// SHA-256 of the default certificate, 64 hexadecimal digits; empty if there is none.
     pub fingerprint: String,
-    /// Earliest end of the validity of a certificate, in seconds since the Unix epoch; 0 if there is none.
+    /// Earliest end of the validity of a certificate or an intermediate, in seconds since the Unix epoch; 0 if there is none.
     pub not_after: i64,
     /// Why files are not used, or why a revocation list is not valid; empty if all is well.
     pub problem: String,
@@ -189,7 +191,10 @@ impl Certificate {
     pub fn status(&self) -> CertificateStatus {
         let slots = &self.0.slots;
         let problem = |(number, slot): (usize, &Slot)| {
-            let problem = slot.present.load().problem.clone()?;
+            let has_expired = slot.used().is_some_and(|used| used.own_end <= now());
+            let expired = has_expired.then(|| "clients refuse the loaded certificate, which has expired".to_owned());
+            let problem =
+                slot.present.load().problem.clone().into_iter().chain(expired).reduce(|a, b| format!("{a}; {b}"))?;
             Some(if number == 0 { problem } else { format!("additional certificate {number}: {problem}") })
         };
         let of_lists = slots.iter().filter_map(Slot::used).find_map(|used| used.lists.problem());
@@ -288,10 +293,9 @@ impl Files {
         let (chain_file, key_file) = self.names;
         let chain: Vec<CertificateDer<'static>> = parse(&self.certificate, chain_file)?;
         let own = chain.first().ok_or(Problem::Empty(chain_file))?.clone();
-        let (_, parsed) = X509Certificate::from_der(&own).map_err(|error| Problem::Parse(error.to_string()))?;
-        let not_after = parsed.validity().not_after.timestamp();
-        let now = UNIX_EPOCH.elapsed().map_or(0, |now| i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        if not_after <= now && former.is_some() {
+        let own_end = end_of(&own)?;
+        let not_after = chain.iter().filter_map(|certificate| end_of(certificate).ok()).fold(own_end, i64::min);
+        if own_end <= now() && former.is_some() {
             return Err(Problem::Expired);
         }
         let fingerprint = digest(&SHA256, &own);
@@ -312,7 +316,7 @@ impl Files {
             config.send_tls13_tickets = 0;
         }
         let lists = Lists::examine(&self.revoked, &self.client_ca);
-        Ok(Material { files: self, trust, lists, config: Arc::new(config), own, fingerprint, not_after })
+        Ok(Material { files: self, trust, lists, config: Arc::new(config), own, fingerprint, own_end, not_after })
     }
 
     fn verifier(&self, client_auth: ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
@@ -336,6 +340,17 @@ impl Files {
         }
         Ok(Arc::new(ShortChains(builder.build()?)))
     }
+}
+
+/// Returns the seconds since the Unix epoch.
+fn now() -> i64 {
+    UNIX_EPOCH.elapsed().map_or(0, |now| i64::try_from(now.as_secs()).unwrap_or(i64::MAX))
+}
+
+/// Returns the end of a certificate's validity, in seconds since the Unix epoch.
+fn end_of(certificate: &[u8]) -> Result<i64, Problem> {
+    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| Problem::Parse(error.to_string()))?;
+    Ok(parsed.validity().not_after.timestamp())
 }
 
 fn read(folder: &Path, file: &'static str) -> Result<Vec<u8>, Problem> {

@@ -120,6 +120,27 @@ async fn connect(certificate: &Certificate, client: &Arc<ClientConfig>) -> io::R
     Ok(served?.0.unwrap())
 }
 
+#[test]
+fn a_certificate_that_is_in_use_after_its_end_is_a_problem() {
+    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+    authority.write(&folder, 2020);
+    let certificate = open(&folder, ClientAuth::None);
+    assert_eq!(certificate.status().problem, "clients refuse the loaded certificate, which has expired");
+    authority.write(&folder, 2999);
+    certificate.reload();
+    assert_eq!(certificate.status().problem, "");
+}
+
+#[test]
+fn the_end_of_a_chain_is_that_of_its_first_certificate_to_expire() {
+    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+    authority.write(&folder, 2999);
+    let file = folder.path().join(names::TLS_CERT);
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &authority.issue(2, 2100).0).unwrap();
+    let ends = open(&folder, ClientAuth::None).status().not_after;
+    assert_eq!(ends, date_time_ymd(2100, 12, 31).unix_timestamp());
+}
+
 #[tokio::test]
 async fn a_new_certificate_is_used_and_a_bad_one_is_not() {
     let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());

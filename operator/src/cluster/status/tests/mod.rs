@@ -1,5 +1,6 @@
 //! Conditions of the status, from facts made by hand.
 
+mod availability;
 mod conditions;
 mod rollouts;
 
@@ -54,6 +55,7 @@ struct Case {
     postponement: Option<Postponement>,
     last_rollout: Option<RolloutStatus>,
     paused: bool,
+    service: Option<Service>,
     blocked: Option<Blocked>,
     apply_error: Option<(&'static str, String)>,
     alerts: Option<Vec<AlertStatus>>,
@@ -75,6 +77,7 @@ impl Default for Case {
             postponement: None,
             last_rollout: None,
             paused: false,
+            service: None,
             blocked: None,
             apply_error: None,
             alerts: Some(vec![]),
@@ -114,7 +117,7 @@ impl Case {
             size: 3,
             pods: &[],
             entrance: &[],
-            service: None,
+            service: self.service.as_ref(),
             apply_error: self.apply_error.clone(),
             alerts: self.alerts.clone(),
             certificates: self.certificates.as_ref(),
@@ -223,7 +226,7 @@ fn a_certificate_that_cannot_be_used_is_named_with_its_secret() {
          mosaic-tls"
     );
     assert!(missing.nodes[0].certificates.is_empty());
-    assert!(message(&with("ab12", "the certificate has expired")).contains("the former certificate stays in use"));
+    assert!(message(&with("ab12", "the certificate has expired")).contains("the broker keeps what it has loaded"));
 }
 
 #[test]
@@ -263,31 +266,6 @@ fn a_node_that_is_gone_degrades_and_is_named() {
     assert!(status.conditions[0].message.contains("mosaic-2 has no pod"), "{}", status.conditions[0].message);
     assert_eq!((status.ready.as_str(), status.nodes[2].state.as_str()), ("2/3", "Missing"));
     assert_eq!(status.quorum.unwrap().state, "Degraded");
-}
-
-#[test]
-fn without_a_majority_nothing_is_available() {
-    let mut nodes = nodes();
-    for node in nodes.iter_mut().skip(1) {
-        node.report = None;
-        node.pod.as_mut().unwrap().ready = false;
-    }
-    nodes[0].report.as_mut().unwrap().meta_leader = String::new();
-    let mut case = Case { nodes, ..Case::default() };
-    let status = case.status();
-    assert_eq!(status_of(&status.conditions, "Available"), Some("False"));
-    assert_eq!(status_of(&status.conditions, "QuorumHealthy"), Some("False"));
-    assert_eq!(status.quorum.unwrap().state, "Lost");
-    for node in &mut case.nodes[1..] {
-        node.report = Some(StatusReply { cluster_id: String::new(), ..StatusReply::default() });
-    }
-    let message = |status: &MqttClusterStatus| {
-        let quorum = status.conditions.iter().find(|condition| condition.type_ == condition::QUORUM_HEALTHY);
-        quorum.unwrap().message.clone()
-    };
-    let expected =
-        "mosaic-1, mosaic-2 have empty volumes, and the others are no majority: docs/recovery.md says what to do";
-    assert_eq!(message(&case.status()), expected);
 }
 
 #[test]
