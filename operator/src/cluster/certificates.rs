@@ -127,7 +127,7 @@ pub(crate) async fn ensure(
     Ok(Ensured { credentials, report, failure })
 }
 
-/// Returns the certificates as the Secrets have them, with this one of the operator. `stored` is the Secret of the authority.
+/// Returns the certificates as the Secrets have them, and the operator's own one. `stored` is the Secret of the authority.
 fn load(cluster: &Basics, stored: &Secret, inputs: &Inputs, operator: Option<Leaf>) -> Result<Certificates, Error> {
     // A certificate contains the cluster's uid, so one that this cluster does not own cannot be used.
     let wanted = build::peer_tls_metadata(cluster);

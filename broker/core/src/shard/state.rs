@@ -401,7 +401,7 @@ impl ShardState {
             return Outcome::Done;
         }
         sender.ended = Some(epoch);
-        // They may be those of a later epoch, which can still repeat its messages.
+        // The refused numbers may belong to a later epoch, which can still repeat these messages.
         if sender.epoch <= sender.ended {
             sender.rejected.clear();
         }

@@ -52,8 +52,8 @@ pub(crate) enum Attempt {
     /// A client has repeated its QoS 2 publish. Shards send no copies at QoS 0: those bypass the log, which alone recognises
     /// a repetition ([MQTT-4.3.3-10]).
     Repeated,
-    /// Like `First`, and it may fill a window to twice its size. If publishers have filled that of a receiver which is down, the
-    /// other receivers still get the will, and its device can connect again.
+    /// Every receiver gets it, and it may fill a window to twice its size. So if publishers have filled the window of a receiver
+    /// that is down, the other receivers still get the will, and its device can connect again.
     Will,
 }
 

@@ -265,7 +265,7 @@ fn drafts(observed: &Observed<'_>, ready: usize, quorum: &Quorum) -> Vec<Draft> 
             (reason::QUORUM, message)
         }
     };
-    // HAProxy is also not ready while no broker is, and then that is the cause.
+    // HAProxy is not ready while no broker is. The conditions then name the problem of the brokers.
     let closed = without_entrance(observed).filter(|_| ready > 0 && healthy);
     let available = if let Some(message) = closed {
         Draft::new(condition::AVAILABLE, Some(false), reason::NOT_SERVING, message)
