@@ -1,13 +1,12 @@
 //! Stream to another node: the filters of its transient sessions, and messages for them. Messages are numbered, in
 //! order, and kept over a broken stream until the other node's epoch ends.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
-use covey_core::capacity::Shrink as _;
 use covey_core::meta::Member;
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Tree};
@@ -85,14 +84,9 @@ struct State {
     heard: Option<Instant>,
 }
 
-/// Filters of the other node.
+/// Filters of the other node, each with its highest QoS.
 #[derive(Default)]
-struct View {
-    /// For matching.
-    tree: Tree<(), QoS>,
-    /// By text, with the highest QoS.
-    filters: HashMap<Box<str>, QoS>,
-}
+struct View(Tree<(), QoS>);
 
 /// Opens streams to nodes.
 pub(crate) trait PeerDialer: Send + Sync + 'static {
@@ -128,7 +122,7 @@ impl Outgoing {
     /// Returns the highest QoS at which a transient session there subscribes to the topic; `None` if none matches.
     pub(crate) fn wants(&self, name: &Name) -> Option<QoS> {
         let mut highest = None;
-        self.filters.read().tree.matches(name, |(), qos| highest = highest.max(Some(*qos)));
+        self.filters.read().0.matches(name, |(), qos| highest = highest.max(Some(*qos)));
         highest
     }
 
@@ -259,7 +253,7 @@ impl Outgoing {
                     stream.to.send(frame::encode(&ToTransient::Known(change))).map_err(closed)?;
                 }
                 FromTransient::Change { change, filter, qos } => {
-                    self.on_change(filter, qos);
+                    self.on_change(&filter, qos);
                     stream.to.send(frame::encode(&ToTransient::Known(change))).map_err(closed)?;
                 }
                 FromTransient::Receipt { number, matched } => self.state.lock().on_receipt(number, matched),
@@ -283,7 +277,7 @@ impl Outgoing {
     ) {
         let mut view = View::default();
         for (filter, qos) in filters {
-            view.change(filter, Some(qos));
+            view.change(&filter, Some(qos));
         }
         let mut state = self.state.lock();
         *self.filters.write() = view;
@@ -301,7 +295,7 @@ impl Outgoing {
 
     /// Changes a filter, unless its epoch is known to be over. If the other node then died, nothing would remove the filter, and
     /// publishes that match it would wait for their receipt.
-    fn on_change(&self, filter: Box<str>, qos: Option<QoS>) {
+    fn on_change(&self, filter: &str, qos: Option<QoS>) {
         let state = self.state.lock();
         if state.link.is_some() {
             self.filters.write().change(filter, qos);
@@ -345,15 +339,11 @@ impl State {
 }
 
 impl View {
-    fn change(&mut self, filter: Box<str>, qos: Option<QoS>) {
-        let Ok(parsed) = filter.parse::<Filter>() else { return };
-        if let Some(qos) = qos {
-            self.tree.insert(&parsed, (), qos);
-            self.filters.insert(filter, qos);
-        } else {
-            self.tree.remove(&parsed, &());
-            self.filters.remove(&filter);
-            self.filters.shrink_if_sparse();
-        }
+    fn change(&mut self, filter: &str, qos: Option<QoS>) {
+        let Ok(filter) = filter.parse::<Filter>() else { return };
+        match qos {
+            Some(qos) => self.0.insert(&filter, (), qos),
+            None => self.0.remove(&filter, &()),
+        };
     }
 }

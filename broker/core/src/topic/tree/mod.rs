@@ -5,12 +5,18 @@
 //! a vector and refer to each other by index, so walking, pruning and dropping are loops. Invariant: a node other than
 //! the root has a value or at least two children.
 
-use std::collections::{BTreeMap, HashMap};
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
 
-use super::{Filter, Name, Patterns, levels, split_level};
-use crate::capacity::{Shrink as _, is_sparse};
+use hashbrown::HashTable;
+
+use super::{Filter, Name, Patterns, split_level};
+use crate::capacity::is_sparse;
 
 const ROOT: usize = 0;
+/// Bytes of a level whose comparison counts as one more step of a match.
+const BYTES_PER_STEP: usize = 256;
 
 /// Map from filters to small maps of values. The order of visits depends only on the contents.
 #[derive(Debug, Clone)]
@@ -23,6 +29,8 @@ pub struct Tree<K, V> {
     len: usize,
     /// Patterns of the filters of the values.
     patterns: Patterns,
+    /// Hashes the levels of all nodes, so a match hashes each level of its name once.
+    hasher: RandomState,
 }
 
 /// A node of the trie.
@@ -33,9 +41,7 @@ struct Node<K, V> {
     /// Levels between the parent and this node, `+` included; unused in the root.
     label: Box<[u8]>,
     /// Children, by the first level of their label.
-    literal: HashMap<Box<[u8]>, usize>,
-    /// No key of `literal` is longer, in bytes. A longer level of a name need not be hashed.
-    longest: usize,
+    literal: HashTable<Child>,
     /// Child whose label begins with `+`.
     plus: Option<usize>,
     /// Values of the filter that ends at this node.
@@ -44,45 +50,43 @@ struct Node<K, V> {
     below: BTreeMap<K, V>,
 }
 
+/// A child whose label does not begin with `+`.
+#[derive(Debug, Clone, Copy)]
+struct Child {
+    /// Hash of the first level of its label.
+    hash: u64,
+    /// Index of its node.
+    node: usize,
+}
+
+/// A level of a name or a filter, which is hashed when a lookup first needs that.
+struct Level<'a> {
+    text: &'a [u8],
+    hash: OnceCell<u64>,
+}
+
+impl<'a> Level<'a> {
+    fn new(text: &'a [u8]) -> Self {
+        Self { text, hash: OnceCell::new() }
+    }
+}
+
 impl<K, V> Node<K, V> {
     fn new(parent: usize, label: &[u8]) -> Self {
         Self {
             parent,
             label: label.into(),
-            literal: HashMap::new(),
-            longest: 0,
+            literal: HashTable::new(),
             plus: None,
             exact: BTreeMap::new(),
             below: BTreeMap::new(),
         }
     }
 
-    fn child(&self, level: &[u8]) -> Option<usize> {
-        if level == b"+" { self.plus } else { self.literal.get(level).copied() }
-    }
-
-    fn set_child(&mut self, level: &[u8], child: usize) {
-        if level == b"+" {
-            self.plus = Some(child);
-        } else {
-            self.longest = self.longest.max(level.len());
-            self.literal.insert(level.into(), child);
-        }
-    }
-
-    fn remove_child(&mut self, level: &[u8]) {
-        if level == b"+" {
-            self.plus = None;
-        } else {
-            self.literal.remove(level);
-            self.literal.shrink_if_sparse();
-        }
-    }
-
     fn only_child(&self) -> Option<usize> {
         match (self.literal.len(), self.plus) {
             (0, child) => child,
-            (1, None) => self.literal.values().next().copied(),
+            (1, None) => self.literal.iter().next().map(|child| child.node),
             _ => None,
         }
     }
@@ -94,7 +98,8 @@ impl<K, V> Node<K, V> {
 
 impl<K, V> Default for Tree<K, V> {
     fn default() -> Self {
-        Self { nodes: vec![Node::new(ROOT, b"")], free: Vec::new(), len: 0, patterns: Patterns::default() }
+        let (free, patterns, hasher) = Default::default();
+        Self { nodes: vec![Node::new(ROOT, b"")], free, len: 0, patterns, hasher }
     }
 }
 
@@ -125,8 +130,7 @@ impl<K: Ord, V> Tree<K, V> {
         let mut at = ROOT;
         let mut rest = path;
         while let Some(path) = rest {
-            let (first, _) = split_level(path);
-            let Some(child) = self.node(at).child(first) else {
+            let Some(child) = self.child_towards(at, path) else {
                 at = self.add(at, path);
                 break;
             };
@@ -168,14 +172,14 @@ impl<K: Ord, V> Tree<K, V> {
     }
 
     /// Calls `visit` for every value whose filter matches `name`. A key with several matching filters is visited once
-    /// for each. Returns the steps that it took: the levels of filters that it compared with the name.
+    /// for each. Returns the steps that it took: the levels of filters that it compared with the name, long ones several times.
     pub fn matches<'a>(&'a self, name: &Name, mut visit: impl FnMut(&'a K, &'a V)) -> usize {
         if self.is_empty() {
             return 0;
         }
         let mut visit_all = |values: &'a BTreeMap<K, V>| values.iter().for_each(|(key, value)| visit(key, value));
-        // Split once: thousands of nodes may look at the same level, which may be long.
-        let levels: Vec<&[u8]> = name.levels().collect();
+        // Split and hashed once: thousands of nodes may look at the same level, which may be long.
+        let levels: Vec<Level<'_>> = name.levels().map(Level::new).collect();
         // Each node is reached by one path of levels, so it is visited at most once.
         let (mut open, mut steps) = (vec![(ROOT, levels.as_slice())], 0);
         while let Some((at, rest)) = open.pop() {
@@ -185,12 +189,11 @@ impl<K: Ord, V> Tree<K, V> {
             if wildcards {
                 visit_all(&node.below);
             }
-            let Some(&level) = rest.first() else {
+            let Some(level) = rest.first() else {
                 visit_all(&node.exact);
                 continue;
             };
-            let literal = if level.len() <= node.longest { node.literal.get(level).copied() } else { None };
-            for child in literal.into_iter().chain(node.plus.filter(|_| wildcards)) {
+            for child in self.literal_child(at, level).into_iter().chain(node.plus.filter(|_| wildcards)) {
                 if let Some(rest) = follow(&self.node(child).label, rest, &mut steps) {
                     open.push((child, rest));
                 }
@@ -204,7 +207,7 @@ impl<K: Ord, V> Tree<K, V> {
         let mut at = ROOT;
         let mut rest = path;
         while let Some(path) = rest {
-            at = self.node(at).child(split_level(path).0)?;
+            at = self.child_towards(at, path)?;
             let (_, label_goes_on, path_rest) = split_common(&self.node(at).label, path);
             if label_goes_on {
                 return None;
@@ -212,6 +215,55 @@ impl<K: Ord, V> Tree<K, V> {
             rest = path_rest;
         }
         Some((at, below))
+    }
+
+    /// Returns the child whose label begins with the first level of the path of a filter.
+    fn child_towards(&self, at: usize, path: &[u8]) -> Option<usize> {
+        match split_level(path).0 {
+            b"+" => self.node(at).plus,
+            level => self.literal_child(at, &Level::new(level)),
+        }
+    }
+
+    /// Returns the child whose label begins with this level, which is not `+`.
+    fn literal_child(&self, at: usize, level: &Level<'_>) -> Option<usize> {
+        let children = Some(&self.node(at).literal).filter(|children| !children.is_empty())?;
+        let hash = *level.hash.get_or_init(|| self.hasher.hash_one(level.text));
+        let is_it =
+            |child: &Child| child.hash == hash && strip_level(&self.node(child.node).label, level.text).is_some();
+        children.find(hash, is_it).map(|child| child.node)
+    }
+
+    /// Returns the hash by which the parent of a node finds it; `None` if its label begins with `+`.
+    fn hash_of(&self, node: usize) -> Option<u64> {
+        let (level, _) = split_level(&self.node(node).label);
+        (level != b"+").then(|| self.hasher.hash_one(level))
+    }
+
+    /// Enters a node among the children of its parent, none of which begins with the same level.
+    fn attach(&mut self, node: usize) {
+        let hash = self.hash_of(node);
+        let parent = self.node_mut(self.node(node).parent);
+        match hash {
+            Some(hash) => drop(parent.literal.insert_unique(hash, Child { hash, node }, |child| child.hash)),
+            None => parent.plus = Some(node),
+        }
+    }
+
+    /// Removes a node from the children of its parent.
+    fn detach(&mut self, node: usize) {
+        let hash = self.hash_of(node);
+        let Node { literal, plus, .. } = self.node_mut(self.node(node).parent);
+        let Some(hash) = hash else {
+            *plus = None;
+            return;
+        };
+        if let Ok(entry) = literal.find_entry(hash, |child| child.node == node) {
+            entry.remove();
+        }
+        if is_sparse(literal.len(), literal.capacity()) {
+            literal.shrink_to(2 * literal.len(), |child| child.hash);
+        }
     }
 
     fn add(&mut self, parent: usize, label: &[u8]) -> usize {
@@ -223,7 +275,7 @@ impl<K: Ord, V> Tree<K, V> {
             self.nodes.push(node);
             self.nodes.len() - 1
         };
-        self.node_mut(parent).set_child(split_level(label).0, id);
+        self.attach(id);
         id
     }
 
@@ -233,12 +285,17 @@ impl<K: Ord, V> Tree<K, V> {
         let parent = node.parent;
         let (head, tail) = node.label.split_at(common);
         let (head, tail): (Box<[u8]>, Box<[u8]>) = (head.into(), tail.get(1..).unwrap_or_default().into());
+        self.detach(child);
         let middle = self.add(parent, &head);
-        self.node_mut(middle).set_child(split_level(&tail).0, child);
-        let node = self.node_mut(child);
-        node.parent = middle;
-        node.label = tail;
+        self.reattach(child, middle, tail);
         middle
+    }
+
+    /// Gives a node another parent and label. Its former parent has detached it, or is released next.
+    fn reattach(&mut self, id: usize, parent: usize, label: Box<[u8]>) {
+        let node = self.node_mut(id);
+        (node.parent, node.label) = (parent, label);
+        self.attach(id);
     }
 
     /// Restores the invariant for a node that lost a value, and for its ancestors.
@@ -246,17 +303,14 @@ impl<K: Ord, V> Tree<K, V> {
         while at != ROOT && self.node(at).exact.is_empty() && self.node(at).below.is_empty() {
             let node = self.node(at);
             let parent = node.parent;
-            let first: Box<[u8]> = split_level(&node.label).0.into();
             if node.is_leaf() {
-                self.node_mut(parent).remove_child(&first);
+                self.detach(at);
                 self.release(at);
                 at = parent;
             } else if let Some(child) = node.only_child() {
                 let label = [&*node.label, &*self.node(child).label].join(&b'/').into();
-                let child_node = self.node_mut(child);
-                child_node.label = label;
-                child_node.parent = parent;
-                self.node_mut(parent).set_child(&first, child);
+                self.detach(at);
+                self.reattach(child, parent, label);
                 self.release(at);
                 return;
             } else {
@@ -280,7 +334,7 @@ impl<K: Ord, V> Tree<K, V> {
         while let Some(&(former, parent)) = order.get(nodes.len()) {
             let mut node = std::mem::replace(self.node_mut(former), Node::new(ROOT, b""));
             node.parent = parent;
-            for child in node.literal.values_mut().chain(&mut node.plus) {
+            for child in node.literal.iter_mut().map(|child| &mut child.node).chain(&mut node.plus) {
                 order.push((*child, nodes.len()));
                 *child = order.len() - 1;
             }
@@ -326,154 +380,28 @@ fn split_common<'a>(label: &[u8], path: &'a [u8]) -> (usize, bool, Option<&'a [u
     (common, label_rest.is_some(), path_rest)
 }
 
+/// Returns the label without its first level, if that is `level`: nothing, or a slash and further levels. Reads no more of the label
+/// than the length of `level` and one byte.
+fn strip_level<'a>(label: &'a [u8], level: &[u8]) -> Option<&'a [u8]> {
+    label.strip_prefix(level).filter(|rest| matches!(rest, [] | [b'/', ..]))
+}
+
 /// Matches the levels of a label with the first levels of a name, and returns the others; `None` if they differ. Adds the
 /// compared levels to `steps`.
-fn follow<'a, 'b>(label: &[u8], mut name: &'a [&'b [u8]], steps: &mut usize) -> Option<&'a [&'b [u8]]> {
-    for wanted in levels(label) {
+fn follow<'a, 'b>(mut label: &[u8], mut name: &'a [Level<'b>], steps: &mut usize) -> Option<&'a [Level<'b>]> {
+    loop {
         *steps += 1;
         let (level, rest) = name.split_first()?;
-        if wanted != b"+" && wanted != *level {
-            return None;
-        }
-        name = rest;
+        let after = if let [b'+', after @ ..] = label {
+            after
+        } else {
+            *steps += level.text.len().min(label.len()) / BYTES_PER_STEP;
+            strip_level(label, level.text)?
+        };
+        let Some((_slash, more)) = after.split_first() else { return Some(rest) };
+        (label, name) = (more, rest);
     }
-    Some(name)
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use proptest::prelude::*;
-
-    use super::super::any::{any_filter, any_name, fastest};
-    use super::*;
-
-    fn matched(tree: &Tree<u8, u32>, name: &Name) -> Vec<(u8, u32)> {
-        let mut all = Vec::new();
-        tree.matches(name, |key, value| all.push((*key, *value)));
-        all.sort_unstable();
-        all
-    }
-
-    fn check_invariant(tree: &Tree<u8, u32>) {
-        let mut seen = BTreeSet::from([ROOT]);
-        let mut open = vec![ROOT];
-        while let Some(at) = open.pop() {
-            let node = tree.node(at);
-            let children: Vec<_> = node.literal.values().chain(&node.plus).copied().collect();
-            let used = !node.exact.is_empty() || !node.below.is_empty() || children.len() > 1;
-            assert!(at == ROOT || used, "node without use: {node:?}");
-            for child in children {
-                assert_eq!(tree.node(child).parent, at);
-                assert!(seen.insert(child));
-                open.push(child);
-            }
-        }
-        assert_eq!(seen.len() + tree.free.len(), tree.nodes.len(), "a node leaked");
-    }
-
-    #[derive(Debug, Clone)]
-    enum Step {
-        Insert(Filter, u8, u32),
-        Remove(Filter, u8),
-    }
-
-    fn any_step() -> impl Strategy<Value = Step> {
-        prop_oneof![
-            3 => (any_filter(), 0..3u8, 0..9u32).prop_map(|(filter, key, value)| Step::Insert(filter, key, value)),
-            2 => (any_filter(), 0..3u8).prop_map(|(filter, key)| Step::Remove(filter, key)),
-        ]
-    }
-
-    proptest! {
-        #[test]
-        fn agrees_with_a_list(steps in prop::collection::vec(any_step(), 0..80), names in prop::collection::vec(any_name(), 9)) {
-            let mut tree = Tree::new();
-            let mut list = BTreeMap::new();
-            for step in steps {
-                match step {
-                    Step::Insert(filter, key, value) => {
-                        prop_assert_eq!(tree.insert(&filter, key, value), list.insert((filter, key), value));
-                    }
-                    Step::Remove(filter, key) => {
-                        prop_assert_eq!(tree.remove(&filter, &key), list.remove(&(filter, key)));
-                    }
-                }
-                // These trees are too small to be compacted by a removal.
-                if tree.free.len() > 2 {
-                    tree.compact();
-                }
-                prop_assert_eq!(tree.len(), list.len());
-                check_invariant(&tree);
-            }
-            for name in names {
-                let mut naive: Vec<_> = list
-                    .iter()
-                    .filter(|((filter, _), _)| filter.matches(&name))
-                    .map(|((_, key), value)| (*key, *value))
-                    .collect();
-                naive.sort_unstable();
-                prop_assert_eq!(matched(&tree, &name), naive, "{:?}", name);
-            }
-            for ((filter, key), value) in &list {
-                prop_assert_eq!(tree.values(filter).and_then(|values| values.get(key)), Some(value));
-            }
-            for (filter, key) in list.into_keys() {
-                prop_assert!(tree.remove(&filter, &key).is_some());
-            }
-            prop_assert!(tree.is_empty());
-            prop_assert_eq!(tree.free.len() + 1, tree.nodes.len());
-        }
-    }
-
-    #[test]
-    fn removed_filters_leave_no_memory_behind() {
-        let filter = |number: u32| format!("{number}/+/x").parse::<Filter>().unwrap();
-        let mut tree = Tree::new();
-        for number in 0..20_000 {
-            tree.insert(&filter(number), 0, number);
-        }
-        let (kept, removed): (Vec<u32>, _) = (0..20_000).partition(|number| number % 1000 == 999);
-        for number in removed {
-            assert_eq!(tree.remove(&filter(number), &0), Some(number));
-        }
-        let capacities = [tree.nodes.capacity(), tree.free.capacity(), tree.node(ROOT).literal.capacity()];
-        assert!(capacities.iter().all(|capacity| *capacity <= 256), "{capacities:?}");
-        check_invariant(&tree);
-        for number in kept {
-            assert_eq!(matched(&tree, &format!("{number}/a/x").parse().unwrap()), [(0, number)]);
-        }
-    }
-
-    #[test]
-    fn a_long_level_is_read_once_however_many_filters_lead_to_it() {
-        let mut tree = Tree::new();
-        for bits in 0..2048 {
-            let path: String = (0..11).map(|level| if bits >> level & 1 == 0 { "a/" } else { "+/" }).collect();
-            for last in ["+", "b"] {
-                tree.insert(&format!("{path}{last}").parse().unwrap(), 0, bits);
-            }
-        }
-        let time = |length: usize| {
-            let name = ("a/".repeat(11) + &"x".repeat(length)).parse().unwrap();
-            fastest(|| assert_eq!(matched(&tree, &name).len(), 2048))
-        };
-        let (short, long) = (time(1), time(65_000));
-        assert!(long < short * 10, "{long:?} against {short:?}");
-    }
-
-    #[test]
-    fn the_deepest_filters_cost_two_nodes_each() {
-        let mut tree = Tree::new();
-        let deep = "+/".repeat(32_767);
-        for cut in 0..500 {
-            let filter = format!("{}x{cut}", "+/".repeat(32_760 - 50 * cut));
-            tree.insert(&filter.parse().unwrap(), 0, 0);
-        }
-        assert!(tree.nodes.len() <= 1001, "{} nodes", tree.nodes.len());
-        check_invariant(&tree);
-        tree.insert(&deep.parse().unwrap(), 1, 7);
-        assert_eq!(matched(&tree, &"/".repeat(32_767).parse().unwrap()), [(1, 7)]);
-    }
-}
+mod tests;
