@@ -1,20 +1,16 @@
 //! Bounds of a node as a whole: its memory, the windows of its receivers, and the sessions of a user.
 
-use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use covey_codec::{QoS, ReasonCode};
 use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
-use covey_node::{DurableTotals, MemoryKind, MemoryUse};
+use covey_node::DurableTotals;
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
-use futures::future::join_all;
 
-use crate::one_shard::take;
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
-const ENDED: Ended = Ended { drop_will: true, expiry: None };
+pub(crate) const ENDED: Ended = Ended { drop_will: true, expiry: None };
 /// Messages of [`large`] that fill a window of 8 MiB.
 const WINDOW: usize = 32;
 
@@ -23,7 +19,7 @@ fn large(topic: &str, qos: QoS) -> Message {
 }
 
 /// Returns client ids of a shard.
-fn clients_of(shard: u16, name: &str) -> impl Iterator<Item = String> {
+pub(crate) fn clients_of(shard: u16, name: &str) -> impl Iterator<Item = String> {
     let ids = (0..).map(move |number| format!("{name}-{number}"));
     ids.filter(move |id| crc32c::crc32c(id.as_bytes()) % 8 == u32::from(shard))
 }
@@ -266,174 +262,6 @@ async fn a_node_that_starts_learns_more_transient_filters_than_one_message_holds
         assert_eq!(publisher.session.publish(message(&topic(client, 7), "1"), None).await, Published::Accepted);
         assert_eq!(receive(subscriber).await.0, "1");
     }
-}
-
-/// Waits until the first node reports a use within `used`, and checks the limit that it reports.
-async fn expect_use(cluster: &TestCluster, kind: MemoryKind, used: RangeInclusive<u64>, limit: u64) {
-    let read = || MemoryUse::read(cluster.node(0), kind);
-    until(&format!("{kind:?} use {used:?} bytes; at first {:?}", read()), || used.contains(&read().used)).await;
-    assert_eq!(read().limit, limit, "{kind:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_ones_are_not() {
-    let mut cluster = TestCluster::configured(1, |config| {
-        config.cluster.shards = 1;
-        config.mqtt.max_buffered_bytes = 1 << 20;
-    })
-    .await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
-    let wanted = |number: usize| filter(&format!("{number}/{}", "x".repeat(50_000)));
-    // Bytes that the subscription `wanted(15)` is charged with its filter.
-    let charge = 7 * 50_003 + 128 + 768;
-    for (client, expiry, kind, limit) in [
-        ("transient", 0, MemoryKind::TransientSubscriptions, 1 << 20),
-        ("durable", 600, MemoryKind::DurableSubscriptions, 2 << 20),
-    ] {
-        let session = cluster.connect(0, client, expiry).await;
-        let subscribe = async |wanted| session.session.subscribe(wanted).await;
-        let codes = subscribe((0..16).map(wanted).collect()).await;
-        assert_eq!([codes[0], codes[15]], [ReasonCode::GrantedQos1, ReasonCode::QuotaExceeded], "{client}");
-        expect_use(&cluster, kind, limit - charge..=limit, limit).await;
-        assert_eq!(subscribe(vec![wanted(0)]).await, [ReasonCode::GrantedQos1], "{client}");
-        if expiry > 0 {
-            let share = filter(&format!("$share/g/{}", wanted(16).filter));
-            assert_eq!(subscribe(vec![share]).await, [ReasonCode::QuotaExceeded]);
-        }
-        session.session.unsubscribe((0..16).map(|number| wanted(number).filter).collect()).await;
-        assert_eq!(subscribe(vec![wanted(15)]).await, [ReasonCode::GrantedQos1], "{client}");
-        expect_use(&cluster, kind, charge..=charge, limit).await;
-    }
-}
-
-/// Without the limit, one client could make each match of a topic take hundreds of milliseconds.
-#[tokio::test(flavor = "multi_thread")]
-async fn deep_filters_with_new_patterns_are_refused_at_their_limit_and_ordinary_ones_are_not() {
-    let mut cluster = TestCluster::configured(1, |config| config.cluster.shards = 1).await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
-    let deep = |bits: u16| {
-        filter(&(0..16).map(|level| if bits >> level & 1 == 0 { "a" } else { "+" }).collect::<Vec<_>>().join("/"))
-    };
-    for (client, expiry) in [("transient", 0), ("durable", 600)] {
-        let session = cluster.connect(0, client, expiry).await;
-        let codes = session.session.subscribe((1..=600).map(deep).collect()).await;
-        assert_eq!(codes.iter().position(|code| *code == ReasonCode::QuotaExceeded), Some(512), "{client}");
-        assert_eq!(session.session.subscribe(vec![filter("a/+/b/#")]).await, [ReasonCode::GrantedQos1], "{client}");
-        session.session.unsubscribe(vec![deep(1).filter]).await;
-        assert_eq!(session.session.subscribe(vec![deep(600)]).await, [ReasonCode::GrantedQos1], "{client}");
-    }
-}
-
-/// Returns a node whose connections have a budget of 128 KiB.
-async fn small_node() -> TestCluster {
-    let mut cluster = TestCluster::configured(1, |config| config.mqtt.max_buffered_bytes = 128 << 10).await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
-    cluster
-}
-
-/// Publishes until a message is refused, and returns the number of those before it.
-async fn fill(cluster: &TestCluster, topic: &str) -> usize {
-    let publisher = cluster.admitted(0, "publisher").await;
-    for count in 0..3000 {
-        if within("an answer", publisher.session.publish(message(topic, "x"), None)).await != Published::Accepted {
-            return count;
-        }
-    }
-    panic!("no message was refused");
-}
-
-/// Backlogs may take 224 KiB: 1,792 messages, or 448 that four shards hold each.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queues_share_one_limit_of_memory_and_abandoned_ones_do_not_stop_a_client_that_keeps_up() {
-    for (shards, expected) in [(0..1, 1792), (0..4, 448)] {
-        let mut cluster = small_node().await;
-        let ids: Vec<String> = shards.filter_map(|shard| clients_of(shard, "abandoned").next()).collect();
-        for id in &ids {
-            let abandoned = cluster.connect(0, id, 600).await;
-            abandoned.session.subscribe(vec![filter("backlog")]).await;
-            abandoned.session.end(ENDED);
-        }
-        let taken = fill(&cluster, "backlog").await;
-        assert!(taken.abs_diff(expected) <= expected / 20, "{taken} for {expected}");
-        expect_use(&cluster, MemoryKind::Queues, 200 << 10..=256 << 10, 224 << 10).await;
-        cluster.stop(0).await;
-        cluster.start(0).await;
-        cluster.all_serve().await;
-        assert!(fill(&cluster, "backlog").await < 10, "the limit holds after a restart");
-
-        let mut worker = cluster.connect(0, "worker", 600).await;
-        worker.session.subscribe(vec![filter("jobs")]).await;
-        let publisher = cluster.connect(0, "publisher", 0).await;
-        assert_eq!(publisher.session.publish(message("jobs", "job"), None).await, Published::Accepted);
-        assert_eq!(receive(&mut worker).await.0, "job");
-        drop((worker, publisher));
-        cluster.stop(0).await;
-    }
-}
-
-/// All queues together hold 2,048 messages.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retained_messages_wait_for_a_slow_client_instead_of_filling_the_memory_of_all_queues() {
-    let cluster = small_node().await;
-    let publisher = cluster.connect(0, "publisher", 0).await;
-    let retained = |number| Message { retain: true, ..message(&format!("state/{number}"), "on") };
-    join_all((0..2500).map(|number| publisher.session.publish(retained(number), None))).await;
-    let mut slow = cluster.connect(0, "slow", 600).await;
-    slow.session.subscribe(vec![filter("state/#")]).await;
-    let mut fast = cluster.connect(0, "fast", 600).await;
-    fast.session.subscribe(vec![filter("state/#")]).await;
-    for subscriber in [&mut fast, &mut slow] {
-        for _ in 0..2500 {
-            take(subscriber).await;
-            let queues = MemoryUse::read(cluster.node(0), MemoryKind::Queues);
-            assert!(queues.used < queues.limit, "{queues:?}");
-        }
-    }
-    assert_eq!(cluster.counts.missed.load(Ordering::Relaxed), 0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_wills_are_refused_when_their_memory_is_used_up_and_small_or_present_ones_are_not() {
-    let cluster = small_node().await;
-    let connect = async |id: &str, bytes: usize| {
-        let (will, will_delay) = (Some(message("will", &"x".repeat(bytes))), Duration::from_mins(10));
-        let connected = cluster.sessions(0).connect(ConnectRequest { will, will_delay, ..request(id, 600) }).await?;
-        connected.session.end(Ended { drop_will: false, expiry: None });
-        Ok(())
-    };
-    let ids: Vec<String> = clients_of(2, "device").take(3).collect();
-    assert_eq!(connect(&ids[0], 9000).await, Ok(()));
-    assert_eq!(connect(&ids[1], 9000).await, Err(ReasonCode::QuotaExceeded));
-    assert_eq!(connect(&ids[2], 100).await, Ok(()));
-    assert_eq!(connect(&ids[0], 9000).await, Ok(()), "it replaces a will of the same size");
-    assert_eq!(connect(&clients_of(3, "device").next().unwrap(), 5000).await, Ok(()), "another shard has room");
-    expect_use(&cluster, MemoryKind::Wills, 9100..=10_000, 8 << 10).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_durable_sessions_are_refused_when_their_memory_is_used_up_whatever_their_users() {
-    let cluster = small_node().await;
-    let connect = async |id: &str, expiry| {
-        let request = ConnectRequest { principal: id.into(), clean_start: expiry == 0, ..request(id, expiry) };
-        cluster.sessions(0).connect(request).await.map(|connected| drop(connected.session.end(ENDED)))
-    };
-    // Each is charged about 5 KB, and a shard has 32 KiB.
-    let ids: Vec<String> = clients_of(2, &"x".repeat(1000)).take(8).collect();
-    for id in &ids[..7] {
-        assert_eq!(connect(id, 600).await, Ok(()));
-    }
-    assert_eq!(connect(&ids[7], 600).await, Err(ReasonCode::QuotaExceeded));
-    expect_use(&cluster, MemoryKind::DurableSessions, 35_000..=36_000, 32 << 10).await;
-    assert_eq!(connect(&ids[0], 600).await, Ok(()), "it is present");
-    assert_eq!(connect(&ids[7], 0).await, Ok(()), "it is transient");
-    assert_eq!(connect(&ids[1], 0).await, Ok(()), "it ends its durable session");
-    assert_eq!(connect(&ids[7], 600).await, Ok(()));
 }
 
 /// The node splits such requests into several operations.

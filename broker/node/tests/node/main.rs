@@ -11,6 +11,7 @@ mod hello;
 mod last_requests;
 mod links;
 mod lost_disk;
+mod memory_limits;
 mod one_shard;
 mod options;
 mod partitions;

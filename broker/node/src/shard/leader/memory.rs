@@ -62,6 +62,12 @@ impl Memory {
         QueueLimits { backlogs: 2 * self.budget / 8 * 7, all: 2 * self.budget }
     }
 
+    /// Returns one shard's part of the bytes that backlogs leave to the queues of clients that keep up.
+    pub(super) fn queue_reserve(&self) -> u64 {
+        let QueueLimits { backlogs, all } = self.queue_limits();
+        (all - backlogs) / self.shards()
+    }
+
     /// Returns the bytes of the index of the queues of these shards.
     fn index_bytes(&self, shards: &[ShardId]) -> u64 {
         shards.iter().filter_map(|shard| self.replicas.get(shard.index())).map(|replica| replica.index_bytes()).sum()
@@ -93,15 +99,19 @@ impl Memory {
         MemoryUse { used: self.index_bytes(shards), limit: self.queue_limits().backlogs }
     }
 
-    /// Returns new limits for a shard whose index has `own` bytes, unless the present ones are near enough.
-    fn grant(&self, own: u64, total: u64, present: Option<QueueLimits>) -> Option<QueueLimits> {
+    /// Returns new limits for a shard whose index has `own` bytes, unless the present ones are near enough. New limits overtake
+    /// the `proposed` bytes of retained messages in the batch, so they do not take the room of those away.
+    fn grant(&self, own: u64, proposed: u64, total: u64, present: Option<QueueLimits>) -> Option<QueueLimits> {
         // Returns the limit for the shard, and by how much it may be off. Without the lower bound of that, each message would
         // need a new grant once little is free.
         let part = |limit: u64| match limit.checked_sub(total).map(|free| free / self.shards()) {
             Some(part) => (own + part, (part / 2).max(self.budget >> 12)),
             None => (0, 0),
         };
-        let (backlogs, all) = (part(self.queue_limits().backlogs), part(self.queue_limits().all));
+        let (backlogs, mut all) = (part(self.queue_limits().backlogs), part(self.queue_limits().all));
+        if let Some(present) = present.filter(|_| proposed > 0) {
+            all.0 = all.0.max(present.all.min(own + proposed));
+        }
         let is_near = |present: u64, (wanted, slack): (u64, u64)| present.abs_diff(wanted) <= slack;
         let is_kept = present.is_some_and(|present| is_near(present.backlogs, backlogs) && is_near(present.all, all));
         (!is_kept).then_some(QueueLimits { backlogs: backlogs.0, all: all.0 })
@@ -114,7 +124,7 @@ pub(super) struct Limits {
     /// The limit of subscriptions that the shard has, or that this term has proposed.
     subscriptions: Option<u64>,
     /// The same for queues.
-    queues: Option<QueueLimits>,
+    pub(super) queues: Option<QueueLimits>,
     /// Shards whose queues count towards the limits of this node, as of the last tick.
     pub(super) held: Vec<ShardId>,
     wills: WillBytes,
@@ -206,6 +216,7 @@ impl Leader {
         if self.format_level.is_at_least(FormatLevel::QUEUE_LIMITS)
             && let Some(limits) = self.memory.grant(
                 self.replica.index_bytes(),
+                term.readings.proposed_index_bytes(),
                 self.memory.index_bytes(&term.limits.held),
                 term.limits.queues,
             )
@@ -274,15 +285,22 @@ mod tests {
     #[test]
     fn a_shard_may_grow_by_its_part_of_what_is_free_and_a_small_change_needs_no_new_grant() {
         let memory = Memory::new(128 * MIB, (0..8).map(|_| ShardReplica::new().0).collect());
-        let first = memory.grant(0, 0, None);
+        let first = memory.grant(0, 0, 0, None);
         assert_eq!(first, Some(QueueLimits { backlogs: 28 * MIB, all: 32 * MIB }));
-        assert_eq!(memory.grant(10 * MIB, 10 * MIB, first), None);
-        assert_eq!(memory.grant(64 * MIB, 64 * MIB, first), Some(QueueLimits { backlogs: 84 * MIB, all: 88 * MIB }));
-        assert_eq!(memory.grant(0, 224 * MIB, first), Some(QueueLimits { backlogs: 0, all: 4 * MIB }), "others grew");
+        assert_eq!(memory.grant(10 * MIB, 0, 10 * MIB, first), None);
+        assert_eq!(memory.grant(64 * MIB, 0, 64 * MIB, first), Some(QueueLimits { backlogs: 84 * MIB, all: 88 * MIB }));
         assert_eq!(
-            memory.grant(MIB, 232 * MIB, first),
+            memory.grant(0, 0, 224 * MIB, first),
+            Some(QueueLimits { backlogs: 0, all: 4 * MIB }),
+            "others grew"
+        );
+        assert_eq!(
+            memory.grant(MIB, 0, 232 * MIB, first),
             Some(QueueLimits { backlogs: 0, all: 4 * MIB }),
             "no backlog grows"
         );
+        let all = |proposed| memory.grant(0, proposed, 224 * MIB, first).map(|limits| limits.all);
+        assert_eq!([MIB, 9 * MIB].map(all), [Some(4 * MIB), Some(9 * MIB)], "proposed messages keep their room");
+        assert_eq!(memory.grant(0, 99 * MIB, 0, first), None, "and get no more");
     }
 }

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
-use covey_core::shard::{GUARANTEED, Operation, Outcome, Publication, Session, SessionId, ShardState};
+use covey_core::shard::{GUARANTEED, Operation, Outcome, Publication, QueueLimits, Session, SessionId, ShardState};
 use covey_types::{InboxSeq, OwnerEpoch};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -39,7 +39,7 @@ const MAX_LIVE_COPIES: usize = 1000;
 const MAX_BEGUN: usize = 128;
 /// Most retained messages that wait to be sent to a client while memory is short.
 const MAX_UNSENT: usize = 64;
-/// Bytes that a proposed message takes besides those that it is charged in an inbox.
+/// Bytes that a proposed message takes besides those that it is charged in an inbox. The index of the queues takes as many for it.
 const MESSAGE_BYTES: usize = 128;
 
 /// What is still to be read for a subscription.
@@ -80,6 +80,8 @@ pub(super) struct Readings {
     pub(super) have_unsubscribed: HashSet<OwnerEpoch>,
     /// Slices that are being read; `None` for a reading that has ended.
     reads: FuturesUnordered<BoxFuture<'static, Option<Slice>>>,
+    /// Messages in the slices of all sessions that are proposed and have no outcome yet.
+    proposed: usize,
     /// Its window counts the slices that are proposed.
     pace: Arc<Pace>,
 }
@@ -117,25 +119,40 @@ struct Wanted {
     is_queued: bool,
 }
 
+/// How much is left of the memory of all queues, with the number of retained messages that a shard may still queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Supply {
+    Plenty(usize),
+    /// Backlogs are near their limit or beyond it.
+    Short(usize),
+    /// Half of the reserve for the queues of clients that keep up is used.
+    Exhausted,
+}
+
+impl Supply {
+    /// `used` and `reserve` are bytes of the shard.
+    fn of(limits: QueueLimits, used: u64, reserve: u64) -> Self {
+        let free = limits.all.saturating_sub(used + reserve / 2);
+        match usize::try_from(free).unwrap_or(usize::MAX) / MESSAGE_BYTES {
+            0 => Self::Exhausted,
+            room if used < limits.backlogs / 8 * 7 => Self::Plenty(room),
+            room => Self::Short(room),
+        }
+    }
+}
+
 impl Reader {
     /// Returns how many more messages the memory of all queues allows for this session. A slow client would otherwise fill it, so
     /// that offline sessions miss live messages, and the shard refuses retained ones.
-    fn allowance(&self, state: &ShardState, id: SessionId, deliveries: &Deliveries) -> usize {
-        let (Some(limits), Some(session), used) = (state.queue_limits(), state.session(id), state.index_bytes()) else {
-            return usize::MAX;
-        };
-        // Queues of clients that keep up have the last eighth. `backlogs` is 0 in a shard once the node is beyond it.
-        let reserve = limits.all.saturating_sub(limits.backlogs).min(limits.all / 8);
-        let most = if used < limits.backlogs / 8 * 7 {
-            usize::MAX
-        } else if used >= limits.all - reserve / 2 {
-            GUARANTEED.saturating_sub(session.inbox.len())
-        } else if deliveries.link_of(id).is_some() && deliveries.has_sent(id, session, self.committed_before) {
-            MAX_UNSENT
-        } else {
-            0
-        };
-        most.saturating_sub(self.proposed.messages)
+    fn allowance(&self, supply: Supply, id: SessionId, session: &Session, deliveries: &Deliveries) -> usize {
+        let has_taken_all =
+            || deliveries.link_of(id).is_some() && deliveries.has_sent(id, session, self.committed_before);
+        match supply {
+            Supply::Plenty(room) => room,
+            Supply::Short(room) if has_taken_all() => room.min(MAX_UNSENT.saturating_sub(self.proposed.messages)),
+            Supply::Short(_) => 0,
+            Supply::Exhausted => GUARANTEED.saturating_sub(session.inbox.len() + self.proposed.messages),
+        }
     }
 
     /// Returns whether the inbox stays within one `part`-th of its limits with `more`. An empty one takes any message.
@@ -212,6 +229,11 @@ impl Reader {
 }
 
 impl Readings {
+    /// Returns the bytes that the proposed slices will take in the index of the queues.
+    pub(super) fn proposed_index_bytes(&self) -> u64 {
+        (MESSAGE_BYTES * self.proposed) as u64
+    }
+
     /// Returns a slice that was read; `None` if none is being read.
     pub(super) async fn next(&mut self) -> Option<Slice> {
         while let Some(slice) = self.reads.next().await {
@@ -337,14 +359,23 @@ impl Leader {
         term.readings.read(rest, slice);
     }
 
+    /// Returns what is left of the memory of all queues once the proposed slices and limits are applied.
+    fn supply(&self, term: &Term, state: &ShardState) -> Supply {
+        let used = state.index_bytes() + term.readings.proposed_index_bytes();
+        let supply = |limits| Supply::of(limits, used, self.memory.queue_reserve());
+        term.limits.queues.map_or(Supply::Plenty(usize::MAX), supply)
+    }
+
     /// Commits as much of a slice as fits into the inbox of the session. The rest is read again.
     pub(super) fn on_slice_read(&self, term: &mut Term, (mut rest, mut messages, next): Slice) {
+        let state = self.replica.state.lock();
+        let supply = self.supply(term, &state);
         let Some(reader) = term.readings.readers.get_mut(&*rest.client).filter(|_| !rest.ended.is_cancelled()) else {
             return;
         };
-        let state = self.replica.state.lock();
-        let fitting =
-            |(id, session)| (id, reader.fitting(session, &messages, reader.allowance(&state, id, &term.deliveries)));
+        let fitting = |(id, session)| {
+            (id, reader.fitting(session, &messages, reader.allowance(supply, id, session, &term.deliveries)))
+        };
         let found = state.session_of(&rest.client).map(fitting);
         drop(state);
         let Some((id, size)) = found else { return };
@@ -365,6 +396,7 @@ impl Leader {
         }
         reader.proposed.messages += size.messages;
         reader.proposed.bytes += size.bytes;
+        term.readings.proposed += size.messages;
         (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_outdated());
         let (client, owner, filter) = ((*rest.client).into(), rest.owner, rest.filter.clone());
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
@@ -375,6 +407,7 @@ impl Leader {
 
     /// Reads the next slice after one was committed.
     pub(super) fn on_slice_committed(&self, term: &mut Term, rest: Rest, size: Size, outcome: &Outcome) {
+        term.readings.proposed = term.readings.proposed.saturating_sub(size.messages);
         let reader = term.readings.readers.get_mut(&*rest.client).filter(|reader| reader.owner == rest.owner);
         let Some(Reader { proposed, committed_before, .. }) = reader else { return };
         proposed.messages = proposed.messages.saturating_sub(size.messages);
@@ -398,8 +431,9 @@ impl Leader {
     /// Lets parked readings of a session go on, as far as its inbox has room, and begins queued ones.
     pub(super) fn wake_readings(&self, term: &mut Term, state: &ShardState, id: SessionId) {
         let Some(session) = state.session(id) else { return };
+        let supply = self.supply(term, state);
         while let Some(reader) = term.readings.readers.get_mut(&session.profile.client)
-            && let Some(rest) = reader.wake(session, reader.allowance(state, id, &term.deliveries))
+            && let Some(rest) = reader.wake(session, reader.allowance(supply, id, session, &term.deliveries))
         {
             self.read_slice(term, rest);
         }
@@ -422,62 +456,4 @@ impl Leader {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::future::pending;
-
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    #[test]
-    fn readings_begin_in_order_as_others_end_and_only_after_their_last_subscribe_is_confirmed() {
-        let (mut readings, owner) = (Readings::default(), OwnerEpoch::FIRST);
-        let filters: Vec<Box<str>> = (0..MAX_BEGUN + 3).map(|number| number.to_string().into()).collect();
-        let begin = |readings: &mut Readings, confirmed: &[Box<str>]| {
-            let reader = readings.reader("c", owner).unwrap();
-            for filter in confirmed {
-                reader.queue(filter.clone());
-            }
-            std::iter::from_fn(|| reader.begin()).map(|(filter, ..)| filter).collect::<Vec<_>>()
-        };
-        let (first, rest) = filters.split_at(MAX_BEGUN);
-        assert_eq!(begin(&mut readings, &filters), first);
-        for call in 1..1000 {
-            readings.ask("c", owner, &rest[0], call);
-            assert_eq!(begin(&mut readings, &filters), []);
-        }
-        assert!(readings.readers["c"].queued.len() <= 2 * filters.len());
-        readings.ask("c", owner, &rest[0], 1000);
-        readings.end("c", owner, first.iter().chain([&rest[1]]));
-        assert_eq!(begin(&mut readings, &[]), rest[2..]);
-        assert_eq!(begin(&mut readings, &rest[..1]), rest[..1]);
-    }
-
-    #[tokio::test]
-    async fn a_search_ends_with_its_reading() {
-        let (mut readings, owner, filter) = (Readings::default(), OwnerEpoch::FIRST, Box::<str>::from("+/nothing"));
-        let ended = CancellationToken::new();
-        let reader = readings.reader("c", owner).unwrap();
-        let wanted = Wanted { reading: Some((ended.clone().drop_guard(), reader.begun.clone())), ..Wanted::default() };
-        reader.wanted.insert(filter.clone(), wanted);
-        assert!(readings.is_reading("c"));
-        let reading = Reading::new(filter.parse().unwrap(), None, None);
-        readings.read(
-            Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading, woken: None },
-            Box::pin(pending()),
-        );
-        assert!(readings.next().now_or_never().is_none(), "it goes on");
-        readings.end("c", owner, [&filter]);
-        assert!(matches!(readings.next().now_or_never(), Some(None)));
-        assert!(readings.readers.is_empty());
-    }
-
-    #[test]
-    fn a_subscribe_that_its_node_repeats_counts_once() {
-        let mut readings = Readings::default();
-        for call in [7, 8, 7, 8] {
-            readings.ask("c", OwnerEpoch::FIRST, "a", call);
-        }
-        assert_eq!(readings.readers["c"].wanted["a"].passes, 2);
-    }
-}
+mod tests;

@@ -1,0 +1,70 @@
+//! The order and the end of readings, and what the memory of all queues allows them.
+
+use std::future::pending;
+
+use futures::FutureExt as _;
+
+use super::*;
+
+#[test]
+fn readings_begin_in_order_as_others_end_and_only_after_their_last_subscribe_is_confirmed() {
+    let (mut readings, owner) = (Readings::default(), OwnerEpoch::FIRST);
+    let filters: Vec<Box<str>> = (0..MAX_BEGUN + 3).map(|number| number.to_string().into()).collect();
+    let begin = |readings: &mut Readings, confirmed: &[Box<str>]| {
+        let reader = readings.reader("c", owner).unwrap();
+        for filter in confirmed {
+            reader.queue(filter.clone());
+        }
+        std::iter::from_fn(|| reader.begin()).map(|(filter, ..)| filter).collect::<Vec<_>>()
+    };
+    let (first, rest) = filters.split_at(MAX_BEGUN);
+    assert_eq!(begin(&mut readings, &filters), first);
+    for call in 1..1000 {
+        readings.ask("c", owner, &rest[0], call);
+        assert_eq!(begin(&mut readings, &filters), []);
+    }
+    assert!(readings.readers["c"].queued.len() <= 2 * filters.len());
+    readings.ask("c", owner, &rest[0], 1000);
+    readings.end("c", owner, first.iter().chain([&rest[1]]));
+    assert_eq!(begin(&mut readings, &[]), rest[2..]);
+    assert_eq!(begin(&mut readings, &rest[..1]), rest[..1]);
+}
+
+#[tokio::test]
+async fn a_search_ends_with_its_reading() {
+    let (mut readings, owner, filter) = (Readings::default(), OwnerEpoch::FIRST, Box::<str>::from("+/nothing"));
+    let ended = CancellationToken::new();
+    let reader = readings.reader("c", owner).unwrap();
+    let wanted = Wanted { reading: Some((ended.clone().drop_guard(), reader.begun.clone())), ..Wanted::default() };
+    reader.wanted.insert(filter.clone(), wanted);
+    assert!(readings.is_reading("c"));
+    let reading = Reading::new(filter.parse().unwrap(), None, None);
+    readings.read(
+        Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading, woken: None },
+        Box::pin(pending()),
+    );
+    assert!(readings.next().now_or_never().is_none(), "it goes on");
+    readings.end("c", owner, [&filter]);
+    assert!(matches!(readings.next().now_or_never(), Some(None)));
+    assert!(readings.readers.is_empty());
+}
+
+#[test]
+fn a_subscribe_that_its_node_repeats_counts_once() {
+    let mut readings = Readings::default();
+    for call in [7, 8, 7, 8] {
+        readings.ask("c", OwnerEpoch::FIRST, "a", call);
+    }
+    assert_eq!(readings.readers["c"].wanted["a"].passes, 2);
+}
+
+#[test]
+fn the_supply_of_a_shard_depends_on_what_is_free_and_not_on_what_it_holds() {
+    const MIB: u64 = 1 << 20;
+    let supply =
+        |backlogs, all, used| Supply::of(QueueLimits { backlogs: backlogs * MIB, all: all * MIB }, used * MIB, 4 * MIB);
+    assert_eq!([supply(28, 32, 24), supply(28, 32, 25)], [Supply::Plenty(6 << 13), Supply::Short(5 << 13)]);
+    for used in [1, 60] {
+        assert_eq!([supply(0, used + 3, used), supply(0, used + 2, used)], [Supply::Short(1 << 13), Supply::Exhausted]);
+    }
+}
