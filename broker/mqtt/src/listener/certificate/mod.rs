@@ -294,7 +294,7 @@ impl Files {
         let chain: Vec<CertificateDer<'static>> = parse(&self.certificate, chain_file)?;
         let own = chain.first().ok_or(Problem::Empty(chain_file))?.clone();
         let own_end = end_of(&own)?;
-        let not_after = chain.iter().filter_map(|certificate| end_of(certificate).ok()).fold(own_end, i64::min);
+        let not_after = chain.iter().filter_map(|certificate| end_of_issued(certificate)).fold(own_end, i64::min);
         if own_end <= now() && former.is_some() {
             return Err(Problem::Expired);
         }
@@ -351,6 +351,12 @@ fn now() -> i64 {
 fn end_of(certificate: &[u8]) -> Result<i64, Problem> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| Problem::Parse(error.to_string()))?;
     Ok(parsed.validity().not_after.timestamp())
+}
+
+/// Returns the end of a certificate unless it is a root. Clients have their own roots, and ignore one in the chain.
+fn end_of_issued(certificate: &[u8]) -> Option<i64> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    (parsed.subject() != parsed.issuer()).then(|| parsed.validity().not_after.timestamp())
 }
 
 fn read(folder: &Path, file: &'static str) -> Result<Vec<u8>, Problem> {

@@ -139,6 +139,12 @@ fn the_end_of_a_chain_is_that_of_its_first_certificate_to_expire() {
     std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &authority.issue(2, 2100).0).unwrap();
     let ends = open(&folder, ClientAuth::None).status().not_after;
     assert_eq!(ends, date_time_ymd(2100, 12, 31).unix_timestamp());
+
+    let mut root = CertificateParams::new(vec![]).unwrap();
+    root.not_after = date_time_ymd(2021, 9, 30);
+    let root = root.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &root).unwrap();
+    assert_eq!(open(&folder, ClientAuth::None).status().not_after, ends, "clients do not take a root from the chain");
 }
 
 #[tokio::test]
