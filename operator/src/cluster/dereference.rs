@@ -47,7 +47,7 @@ pub struct Inputs {
     /// Authority of the certificate that the first listener presents.
     pub authority: Option<String>,
     pub pods: Vec<Pod>,
-    /// The pods of HAProxy, if the cluster has it.
+    /// The pods of HAProxy, if the spec has it or the Service still leads to it.
     pub proxies: Vec<Pod>,
     pub claims: Vec<PersistentVolumeClaim>,
 }
@@ -123,7 +123,8 @@ pub(crate) async fn dereference(
             claims.list(&claims_of_cluster),
         )?;
     let (users, acls) = users;
-    let proxies = if cluster.spec.proxy.is_some() { proxies(client, namespace, name).await? } else { vec![] };
+    let has_proxy = cluster.spec.proxy.is_some() || listeners::leads_to_proxy(name, client_service.as_ref());
+    let proxies = if has_proxy { proxies(client, namespace, name).await? } else { vec![] };
     Ok(Some(Inputs {
         cluster,
         users: users.users,

@@ -16,6 +16,8 @@ use super::passes::{condition, context, create_cluster, pass};
 use super::{clusters, started};
 
 const NAME: &str = "prod-proxy";
+/// Address of the machine on which the pod of HAProxy runs.
+const MACHINE: &str = "192.0.2.7";
 
 async fn change(client: &Client, spec: Value) {
     let patch = Patch::Merge(json!({"spec": spec}));
@@ -56,7 +58,7 @@ async fn run_pod(client: &Client) {
     pod["metadata"]["name"] = json!(NAME);
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     pods.create(&PostParams::default(), &serde_json::from_value(pod).unwrap()).await.unwrap();
-    let status = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+    let status = json!({"status": {"hostIP": MACHINE, "conditions": [{"type": "Ready", "status": "True"}]}});
     pods.patch_status(NAME, &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
 }
 
@@ -110,6 +112,24 @@ async fn haproxy_follows_the_manifest_and_gets_the_clients_once_it_is_ready() {
     assert!(deployments(client).get_opt(NAME).await.unwrap().is_none());
     assert!(policies.get_opt("prod-broker").await.unwrap().is_some(), "that of the brokers stays");
     one_of_others_is_kept(client, &context).await;
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_paused_cluster_has_the_addresses_of_haproxy_while_its_service_leads_there() {
+    let server = started().await;
+    let client = &server.client;
+    let proxy = json!({"image": "registry.example.org/haproxy:3.2"});
+    create_cluster(client, json!({"replicas": 1, "proxy": proxy, "service": {"type": "NodePort"}})).await;
+    let context = context(client);
+    pass(&context).await;
+    run_pod(client).await;
+    pass(&context).await;
+    change(client, json!({"paused": true, "proxy": null})).await;
+    pass(&context).await;
+    assert_eq!(entrance(client).await, "proxy");
+    let listeners = serde_json::to_string(&clusters(client).get("prod").await.unwrap().status.unwrap().listeners);
+    assert!(listeners.as_ref().unwrap().contains(MACHINE), "{listeners:?}");
 }
 
 #[tokio::test]

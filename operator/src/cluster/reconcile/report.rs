@@ -61,8 +61,7 @@ impl Pass<'_> {
         let postponement = terms.postponement.or_else(others).filter(|_| rolls);
         let last_rollout = self.last_rollout(nodes, step, memory).await;
         let service = self.inputs.client_service.as_ref();
-        let has_proxy =
-            self.inputs.cluster.spec.proxy.is_some() && listeners::leads_to_proxy(&self.basics.name, service);
+        let has_proxy = listeners::leads_to_proxy(&self.basics.name, service);
         let wanted = status::build(&status::Observed {
             cluster: &self.inputs.cluster,
             paused: self.basics.paused,
