@@ -193,6 +193,10 @@ impl connection::Observer for MetricsObserver {
         self.0.messages.dropped.get(qos).get(DropReason::TooLarge).inc();
     }
 
+    fn dropped_no_room(&self) {
+        self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::NoRoom).inc();
+    }
+
     fn dropped_expired(&self, qos: QoS) {
         self.0.messages.dropped.get(qos).get(DropReason::Expired).inc();
     }
@@ -273,6 +277,10 @@ impl node::Observer for MetricsObserver {
 
     fn dropped_unrouted(&self) {
         self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::PublishQueueFull).inc();
+    }
+
+    fn dropped_no_room(&self) {
+        self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::NoRoom).inc();
     }
 
     fn dropped_outdated(&self) {

@@ -1,14 +1,13 @@
-# Two denied publishes a second; allowed ones and half a denied subscribe a second do not fire.
+# Two denied publishes a second; half a denied subscribe a second, and filters that are granted in part, do not fire.
 rule_files: [../rules.yml]
 evaluation_interval: 30s
 tests:
 - interval: 30s
   input_series:
   - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
-  - {series: 'mqtt_broker_acl_checks_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="publish",result="deny"}', values: '0+10x60'}
-  - {series: 'mqtt_broker_acl_checks_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="publish",result="no_match"}', values: '0+50x60'}
-  - {series: 'mqtt_broker_acl_checks_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="publish",result="allow"}', values: '0+600x60'}
-  - {series: 'mqtt_broker_acl_checks_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="subscribe",result="deny"}', values: '0+15x60'}
+  - {series: 'mqtt_broker_acl_denied_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="publish"}', values: '0+60x60'}
+  - {series: 'mqtt_broker_acl_denied_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="subscribe"}', values: '0+15x60'}
+  - {series: 'mqtt_broker_acl_checks_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="subscribe",result="no_match"}', values: '0+600x60'}
   promql_expr_test:
   - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
     eval_time: 10m

@@ -163,7 +163,7 @@ groups:
   - alert: MqttMembershipDiverged
     expr: >-
       max by (namespace, mqtt_cluster) (mqtt_broker_cluster_members_alive) != min by
-      (namespace, mqtt_cluster) (mqtt_broker_cluster_members_alive)
+      (namespace, mqtt_cluster) (mqtt_broker_cluster_members_alive > 0)
     for: 3m
     labels:
       kubernetes_operator_part_of: covey
@@ -268,7 +268,7 @@ groups:
   - alert: MqttMessagesDropped
     expr: >-
       sum by (namespace, mqtt_cluster, reason)
-      (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full"}[5m])) > {raise}
+      (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full|no_room"}[5m])) > {raise}
     for: 5m
     labels:
       kubernetes_operator_part_of: covey
@@ -313,6 +313,26 @@ groups:
       description: "{{ $value }} connected clients have left a message unacknowledged for more than 30 seconds; {raise} are normal."
       runbook_url: https://github.com/covey-io/covey/blob/main/docs/runbook/MqttSlowConsumers.md
       summary: "{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} has slow consumers"
+    threshold: 0.0
+  - alert: MqttSlowClientsDisconnected
+    expr: >-
+      sum by (namespace, mqtt_cluster, reason)
+      (increase(mqtt_broker_connections_closed_total{reason=~"queue_full|memory_limit"}[5m])) > {raise}
+    for: 0s
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        About {{ $value | humanize }} connections were closed in 5 minutes for {{
+        $labels.reason }}; {raise} are allowed.
+      runbook_url: >-
+        https://github.com/covey-io/covey/blob/main/docs/runbook/MqttSlowClientsDisconnected.md
+      summary: "{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} disconnected clients that fell behind ({{ $labels.reason }})"
     threshold: 0.0
   - alert: MqttDeliveryLatencyHigh
     expr: >-
@@ -545,7 +565,7 @@ groups:
   - alert: MqttAclDenied
     expr: >-
       sum by (namespace, mqtt_cluster, action)
-      (rate(mqtt_broker_acl_checks_total{result!="allow"}[5m])) > {raise}
+      (rate(mqtt_broker_acl_denied_total[5m])) > {raise}
     for: 10m
     labels:
       kubernetes_operator_part_of: covey

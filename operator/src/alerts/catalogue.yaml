@@ -294,12 +294,12 @@ alerts:
   for: 3m
   expr: >-
     max by (namespace, mqtt_cluster) (mqtt_broker_cluster_members_alive)
-    != min by (namespace, mqtt_cluster) (mqtt_broker_cluster_members_alive)
+    != min by (namespace, mqtt_cluster) (mqtt_broker_cluster_members_alive > 0)
   summary: The brokers of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} do not agree on who is alive
   description: One broker sees {{ $value }} members alive and another sees fewer. The network between them is cut.
   meaning: Part of the cluster cannot reach another part. The brokers without a majority stop serving (MqttNodeFenced).
   steps:
-  - mqtt_broker_cluster_members_alive by pod; the broker with the lower value is cut off
+  - mqtt_broker_cluster_members_alive by pod; the broker with the lower value is cut off, or has not joined yet; one with 0 still opens its disk
   - check the network between its node and the others (CNI, NetworkPolicy, firewall)
   - once the network is repaired, the broker gets its lease back by itself
   avoid: Do not restart brokers of the majority side.
@@ -362,7 +362,7 @@ alerts:
   description: '{{ $labels.pod }} drops {{ $value | humanize }} QoS 0 messages a second that are for clients of other brokers; {raise} are allowed.'
   meaning: >-
     The broker does not reach another one, or the leader of a shard. QoS 0 messages for clients there are dropped; messages
-    at QoS 1 and 2 are kept and their publishers wait. After the crash of a broker this lasts a few minutes; if it lasts
+    at QoS 1 and 2 are kept and their publishers wait. After the crash of a broker, or a move of leaders during a rollout, the alert lasts a few minutes; if it lasts
     longer, the network between two brokers is cut.
   steps:
   - kubectl -n NAMESPACE get pods -l covey.io/cluster=CLUSTER -o wide; is a broker down, or was one restarted a few minutes ago
@@ -416,20 +416,21 @@ alerts:
   threshold: {raise: 0.1}
   expr: >-
     sum by (namespace, mqtt_cluster, reason)
-    (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full"}[5m])) > {raise}
+    (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full|no_room"}[5m])) > {raise}
   summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} drops messages ({{ $labels.reason }})'
   description: '{{ $value | humanize }} messages a second are dropped for {{ $labels.reason }}; {raise} are allowed.'
   meaning: >-
     Messages are dropped continuously, because a subscriber reads QoS 0 too slowly or accepts only smaller packets, or because
-    the brokers do not keep up with the publishers.
+    the brokers do not keep up with the publishers or have no room for retained messages.
   steps:
   - panel "Dropped by reason" shows the reason
   - qos0_slow means that subscribers read QoS 0 too slowly; too_large means that a message is larger than the Maximum Packet Size of its subscriber
   - publish_queue_full means that QoS 0 messages come faster than a shard or another broker takes them, or wait behind retained or QoS 2 publishes of their client; look at the CPU of the brokers, the network between them, and MqttFsyncSlow
+  - no_room means that retained messages of QoS 0 are neither stored nor delivered; see MqttRetainedNearLimit and MqttStorageLow
   - queue_full and peer_unreachable have alerts of their own (MqttSessionMissedMessages, MqttPeerDeliveryDropped)
   avoid: Do not raise limits before the client that causes it is known.
   clients: >-
-    Subscribers at QoS 0 miss messages (qos0_slow, publish_queue_full). A subscriber whose Maximum Packet Size is too
+    Subscribers at QoS 0 miss messages (qos0_slow, publish_queue_full, no_room). A subscriber whose Maximum Packet Size is too
     small does not get the large messages (too_large), at any QoS.
   resolved: The panel "Dropped by reason" shows no such drops for 5 minutes.
   panels: [Dropped by reason, Publishes sent]
@@ -472,6 +473,33 @@ alerts:
     These clients get their messages late. When a queue is full, its owner starts to miss messages.
   resolved: The panel "Slow consumers" falls to 0.
   panels: [Slow consumers, Fullest session queue, Queued messages]
+- name: MqttSlowClientsDisconnected
+  group: messages
+  severity: warning
+  for: 0s
+  threshold: {raise: 0}
+  expr: >-
+    sum by (namespace, mqtt_cluster, reason)
+    (increase(mqtt_broker_connections_closed_total{reason=~"queue_full|memory_limit"}[5m])) > {raise}
+  summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} disconnected clients that fell behind ({{ $labels.reason }})'
+  description: About {{ $value | humanize }} connections were closed in 5 minutes for {{ $labels.reason }}; {raise} are allowed.
+  meaning: >-
+    Clients read or acknowledge more slowly than others publish for them. A transient session ends with its connection, so
+    its queued messages are lost, although their publishers have an acknowledgement. A durable session keeps its messages.
+  steps:
+  - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'connection closed' | grep -e queue_full -e memory_limit; address and id of each client
+  - queue_full means that 1,000 messages or 1 MiB waited for a transient session, or that a client has left a message unacknowledged until its packet id was needed again
+  - memory_limit means that all connections of the broker together hold too much; see mqtt_broker_buffered_bytes, and raise the memory limit of the brokers
+  - give a client that must not miss messages a durable session (Session Expiry above 0, or Clean Session 0), and find out what it waits for
+  avoid: Do not restart brokers; that ends all their transient sessions.
+  clients: DISCONNECT 0x97 (3.1.1 clients are closed). Their wills are published.
+  resolved: >-
+    The panel "Connections opened and closed" shows none for these reasons; the alert clears 5 minutes later.
+  panels: [Connections opened and closed]
+  samples:
+  - step: 1
+    prints: |-
+      [pod/prod-0/broker] 2026-11-27T03:12:45.331206Z  INFO connection{peer=10.244.3.40 client_id=line-7-a}: ...: connection closed reason="queue_full" code=151 detail=session queue is full
 - name: MqttDeliveryLatencyHigh
   group: messages
   severity: warning
@@ -735,7 +763,7 @@ alerts:
   severity: warning
   for: 10m
   threshold: {raise: 1}
-  expr: sum by (namespace, mqtt_cluster, action) (rate(mqtt_broker_acl_checks_total{result!="allow"}[5m])) > {raise}
+  expr: sum by (namespace, mqtt_cluster, action) (rate(mqtt_broker_acl_denied_total[5m])) > {raise}
   summary: Clients of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} try what they may not ({{ $labels.action }})
   description: '{{ $value | humanize }} denials a second for {{ $labels.action }}; {raise} are allowed.'
   meaning: A client was changed and its rules were not, or rules were changed and the clients that need them were not.
@@ -748,7 +776,9 @@ alerts:
   clients: >-
     A publish gets PUBACK or PUBREC 0x87; at QoS 0 and in 3.1.1 the client is disconnected. A subscription gets SUBACK
     0x87 (3.1.1: 0x80). A rule with onDenial keeps or ends the connection instead.
-  resolved: The panel "Access decisions" shows at most {raise} denials a second.
+  resolved: >-
+    mqtt_broker_acl_denied_total grows by at most {raise} a second. The panel "Access decisions" can show more, because it includes
+    filters that are granted in part.
   panels: [Access decisions]
 - name: MqttAclNotSynced
   group: clients

@@ -84,6 +84,8 @@ reasons! {
         Overload = "overload",
         /// The maximum number of connections is reached.
         ConnectionLimit = "connection_limit",
+        /// The user has as many connections or sessions as it may, or there is no room for the session or its will.
+        Quota = "quota",
         /// The address, the user or the clients of the listener open connections faster than they may.
         ConnectionRate = "connection_rate",
         /// The first packet was no usable CONNECT.
@@ -117,7 +119,7 @@ impl From<ReasonCode> for Rejected {
             ReasonCode::ClientIdentifierNotValid => Self::ClientId,
             ReasonCode::ServerBusy => Self::Overload,
             ReasonCode::ConnectionRateExceeded => Self::ConnectionRate,
-            ReasonCode::QuotaExceeded => Self::ConnectionLimit,
+            ReasonCode::QuotaExceeded => Self::Quota,
             ReasonCode::MalformedPacket
             | ReasonCode::ProtocolError
             | ReasonCode::UnsupportedProtocolVersion
@@ -214,6 +216,11 @@ impl Refusal {
     /// Answers with a CONNACK that carries `code`.
     pub(super) fn answered(code: ReasonCode, version: ProtocolVersion, detail: impl Into<Cow<'static, str>>) -> Self {
         Self { rejected: code.into(), answer: Some((code, version)), detail: detail.into() }
+    }
+
+    /// Answers that the node or the listener has as many connections as it may.
+    pub(super) fn at_connection_limit(version: ProtocolVersion, detail: &'static str) -> Self {
+        Self { rejected: Rejected::ConnectionLimit, ..Self::answered(ReasonCode::QuotaExceeded, version, detail) }
     }
 
     /// Closes the socket without CONNACK.

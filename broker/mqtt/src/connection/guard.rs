@@ -208,6 +208,9 @@ pub trait Observer: Send + Sync + 'static {
     /// A message was dropped because it exceeds the client's maximum packet size.
     fn dropped_too_large(&self, qos: QoS);
 
+    /// A retained message of QoS 0 was dropped because the volume of the node is nearly full.
+    fn dropped_no_room(&self);
+
     /// A message was dropped because it expired while it waited for the client to take others.
     fn dropped_expired(&self, qos: QoS);
 

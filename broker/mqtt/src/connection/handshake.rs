@@ -190,7 +190,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     if !context.sessions.is_serving() {
         return Err(refused(ReasonCode::ServerUnavailable, "node does not serve clients now"));
     }
-    let take_slot = || context.slots.take().map_err(|full| refused(ReasonCode::QuotaExceeded, full));
+    let take_slot = || context.slots.take().map_err(|full| Refusal::at_connection_limit(version, full));
     // A full node checks no password. The slot is not held meanwhile, or unauthenticated clients could occupy all slots.
     drop(take_slot()?);
     let (client_id, assigned) = client_id(connect)?;

@@ -85,9 +85,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    /// Refuses a publish for which there is no room. One of QoS 0 is dropped.
+    /// Refuses a publish for which there is no room. One of QoS 0 is dropped and counted.
     fn refuse_publish(&mut self, qos: QoS, packet_id: Option<PacketId>, dup: bool) {
-        let Some(id) = packet_id else { return };
+        let Some(id) = packet_id else { return self.context.observer().dropped_no_room() };
         // A QoS 2 publish that is repeated may have been taken before, and would be taken twice after a refusal.
         let may_be_taken = dup && qos == QoS::ExactlyOnce;
         if self.version == ProtocolVersion::V5 && !may_be_taken {

@@ -1,7 +1,7 @@
 //! Routing of the publishes in a session's queue. What they require is committed for many of them at a time; they are
 //! routed in the order in which they arrived.
 
-use covey_codec::PacketId;
+use covey_codec::{PacketId, QoS};
 use covey_core::retained;
 use covey_core::shard::{Once, Operation, Outcome, Publication};
 use covey_mqtt::budget::Budget;
@@ -189,7 +189,7 @@ impl NodeSession {
         let (session, is_empty) = (self.clone(), message.payload.is_empty());
         let store =
             move |publication: &Publication| session.context.retained.store(session.local.epoch, publication, is_empty);
-        let local = self.local.clone();
+        let (local, observer) = (self.local.clone(), self.context.observer.clone());
         let retaining = message.retain.then(|| RetainingGuard::new(&self.queue, &message.topic));
         // With a packet id it is stored only after that turned out to be new.
         let mut stored = (message.retain && reservation.is_none()).then(|| store(&publication));
@@ -214,7 +214,12 @@ impl NodeSession {
             if message.retain {
                 let stored = stored.take().unwrap_or_else(|| store(&publication));
                 match stored.await.ok()? {
-                    (_, retained::Outcome::Full) => return Some(Committed { publish: Err(Routed::Refused), routed }),
+                    (_, retained::Outcome::Full) => {
+                        if message.qos == QoS::AtMostOnce {
+                            observer.dropped_no_room();
+                        }
+                        return Some(Committed { publish: Err(Routed::Refused), routed });
+                    }
                     // Nothing was stored, and the node takes a new epoch or its numbers are broken.
                     (_, retained::Outcome::Stale | retained::Outcome::Gap { .. }) => {
                         local.close(Close::Failed);

@@ -266,6 +266,8 @@ async fn above_a_lowered_limit_a_retained_message_can_be_replaced_by_one_that_is
     let device = cluster.admitted(0, "device").await.session;
     assert_eq!(device.publish(state("closed"), None).await, Published::NoMatchingSubscribers);
     assert_ne!(device.publish(state("larger than before"), None).await, Published::NoMatchingSubscribers);
+    device.publish(Message { qos: QoS::AtMostOnce, ..state("larger than before") }, None).await;
+    assert_eq!(cluster.counts.no_room.load(Ordering::Relaxed), 1, "only the publisher of QoS 0 learns nothing");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -61,6 +61,7 @@ pub(crate) struct Running {
 pub(crate) struct Counts {
     pub(crate) slow: AtomicU64,
     pub(crate) unrouted: AtomicU64,
+    pub(crate) no_room: AtomicU64,
     pub(crate) outdated: AtomicU64,
     pub(crate) expired: AtomicU64,
     pub(crate) missed: AtomicU64,
@@ -71,6 +72,10 @@ impl Observer for Counts {
 
     fn dropped_unrouted(&self) {
         self.unrouted.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn dropped_no_room(&self) {
+        self.no_room.fetch_add(1, Ordering::Relaxed);
     }
 
     fn dropped_outdated(&self) {
@@ -209,11 +214,17 @@ impl TestCluster {
         self.start_node(ordinal, true).await;
     }
 
+    /// Opens the log of a node that does not run.
+    pub(crate) fn open_log(&self, ordinal: u32) -> Log {
+        let path = self.dirs[ordinal as usize].path().join("log");
+        Log::open(&path, Options::new(Arc::new(|error| panic!("{error}")))).unwrap().0
+    }
+
     async fn start_node(&mut self, ordinal: u32, alone: bool) {
         let dir = self.dirs[ordinal as usize].path().to_owned();
         let name = format!("test-{ordinal}");
         let directory = Directory::open(&dir, &Expected { cluster_id: None, node_name: &name }).unwrap();
-        let open_log = || Log::open(&dir.join("log"), Options::new(Arc::new(|error| panic!("{error}")))).unwrap().0;
+        let open_log = || self.open_log(ordinal);
         let (log, disk) = match directory {
             Directory::Fresh(fresh) => (open_log(), fresh.create().unwrap()),
             Directory::Existing(existing) => (open_log(), existing.claim().unwrap()),

@@ -396,6 +396,7 @@ struct Unobserved;
 impl Observer for Unobserved {
     fn dropped_unreachable(&self) {}
     fn dropped_unrouted(&self) {}
+    fn dropped_no_room(&self) {}
     fn dropped_outdated(&self) {}
     fn dropped_slow(&self) {}
     fn missed(&self, _count: u64) {}

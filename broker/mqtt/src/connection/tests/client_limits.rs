@@ -4,8 +4,8 @@ use covey_codec::packet::{Ack, AckProperties, Connect, Publish, PublishPropertie
 use covey_codec::{Packet, QoS, ReasonCode};
 
 use super::client::{connect, id, publish, subscribe, text};
+use super::counts::Count;
 use super::deliver::{delivery, to_topic};
-use super::fake::Count;
 use super::{Bench, SECOND, V5};
 use crate::connection::Rejected;
 use crate::session::Event;

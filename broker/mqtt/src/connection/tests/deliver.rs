@@ -5,7 +5,8 @@ use covey_codec::{Packet, PacketId, QoS, ReasonCode};
 use tokio::time::sleep;
 
 use super::client::{Client, connect, id, subscribe, text, unsubscribe};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
 use crate::connection::{Closed, Limits};
 use crate::session::{Close, Delivery, Ended, Event, Message};

@@ -7,7 +7,8 @@ use covey_codec::{Packet, QoS, ReasonCode};
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, connect, publish, text};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, serve};
 use crate::connection::{Closed, Rejected};
 use crate::session::Ended;

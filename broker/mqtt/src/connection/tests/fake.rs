@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
+use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use covey_contract::access::{CertificateName, OnDenial, Quotas};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::budget::{Backlog, Budget};
-use crate::connection::{AuthRequest, AuthStep, Closed, Denial, Denied, Guard, Observer, Principal, Rejected};
+use crate::connection::{AuthRequest, AuthStep, Denial, Denied, Guard, Principal};
 use crate::session::{ConnectRequest, Connected, Ended, Event, Message, Published, Session, Sessions, Subscription};
 
 /// A call of a connection to its session.
@@ -419,82 +419,5 @@ impl Guard for Rules {
 
     fn revision(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
-    }
-}
-
-/// An event that was counted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Count {
-    Opened,
-    Closed(Closed),
-    Rejected(Rejected),
-    PublishDenied,
-    SubscribeDenied,
-    Revoked,
-    TooLarge(QoS),
-    Expired(QoS),
-    NotAllowed(QoS),
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Counts(Mutex<Vec<Count>>);
-
-impl Counts {
-    pub(super) fn all(&self) -> Vec<Count> {
-        self.0.lock().clone()
-    }
-
-    pub(super) fn has(&self, count: Count) -> bool {
-        self.0.lock().contains(&count)
-    }
-
-    fn add(&self, count: Count) {
-        self.0.lock().push(count);
-    }
-}
-
-impl Observer for Counts {
-    fn opened(&self) {
-        self.add(Count::Opened);
-    }
-
-    fn closed(&self, reason: Closed) {
-        self.add(Count::Closed(reason));
-    }
-
-    fn rejected(&self, reason: Rejected) {
-        self.add(Count::Rejected(reason));
-    }
-
-    fn received(&self, _packet: &Packet) {}
-
-    fn sent(&self, _packet: &Packet) {}
-
-    fn bytes_received(&self, _bytes: usize) {}
-
-    fn bytes_sent(&self, _bytes: usize) {}
-
-    fn publish_denied(&self) {
-        self.add(Count::PublishDenied);
-    }
-
-    fn subscribe_denied(&self) {
-        self.add(Count::SubscribeDenied);
-    }
-
-    fn subscription_revoked(&self) {
-        self.add(Count::Revoked);
-    }
-
-    fn dropped_too_large(&self, qos: QoS) {
-        self.add(Count::TooLarge(qos));
-    }
-
-    fn dropped_expired(&self, qos: QoS) {
-        self.add(Count::Expired(qos));
-    }
-
-    fn dropped_not_allowed(&self, qos: QoS) {
-        self.add(Count::NotAllowed(qos));
     }
 }

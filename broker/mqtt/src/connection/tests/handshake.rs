@@ -8,7 +8,8 @@ use covey_codec::{Packet, ProtocolVersion, QoS, ReasonCode, encode};
 use tokio::time::sleep;
 
 use super::client::{connect, publish, text};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
 use crate::connection::{Closed, Limits, Rejected};
 

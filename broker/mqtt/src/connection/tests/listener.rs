@@ -12,7 +12,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::client::{Client, connect, publish};
-use super::fake::{Count, Node, Rules};
+use super::counts::Count;
+use super::fake::{Node, Rules};
 use super::{BOTH, Bench, limits};
 use crate::connection::{Closed, Limits, Rejected};
 use crate::listener::{Listener, Transport};

@@ -8,8 +8,9 @@ use covey_codec::{Packet, QoS, ReasonCode, encode};
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, connect, publish, subscribe, text};
+use super::counts::Count;
 use super::deliver::delivery;
-use super::fake::{Call, Count};
+use super::fake::Call;
 use super::{Bench, SECOND, V5, limits};
 use crate::budget::Charge;
 use crate::connection::{Closed, Limits};

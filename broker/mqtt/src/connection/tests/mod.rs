@@ -3,6 +3,7 @@
 mod auth;
 mod client;
 mod client_limits;
+mod counts;
 mod deliver;
 mod end;
 mod exchanges;
@@ -31,7 +32,8 @@ use covey_contract::config::Rates;
 use tokio::io::DuplexStream;
 
 use self::client::{Client, connect};
-use self::fake::{Counts, Fake, Node, Rules};
+use self::counts::Counts;
+use self::fake::{Fake, Node, Rules};
 use super::{Arrival, ClientCount, Context, Drain, Limits, serve};
 
 const V5: ProtocolVersion = ProtocolVersion::V5;

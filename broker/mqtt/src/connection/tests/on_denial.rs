@@ -4,7 +4,8 @@ use covey_codec::packet::{Ack, Publish};
 use covey_codec::{Packet, QoS, ReasonCode};
 
 use super::client::{id, publish, subscribe, text};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5};
 
 fn denying(topic: &str) -> Bench {

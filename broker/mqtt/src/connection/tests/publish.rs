@@ -4,7 +4,8 @@ use covey_codec::packet::{Ack, Publish, PublishProperties};
 use covey_codec::{Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
 
 use super::client::{Client, connect, id, publish, text};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
 use crate::connection::{Closed, Limits};
 use crate::session::Published;
@@ -92,7 +93,11 @@ async fn a_publish_without_room_is_not_taken_and_not_overtaken() {
     client.send(Packet::Publish(publish(QoS::AtLeastOnce, 1))).await;
     client.expect_ack(Packet::PubAck, 1, ReasonCode::QuotaExceeded).await;
     client.send(Packet::Publish(publish(QoS::ExactlyOnce, 2))).await;
+    assert!(!bench.counts.has(Count::NoRoom), "the client learns of those");
+    client.send(Packet::Publish(Publish { retain: true, ..publish(QoS::AtMostOnce, 0) })).await;
     client.expect_ack(Packet::PubRec, 2, ReasonCode::QuotaExceeded).await;
+    client.expect_silence(SECOND).await;
+    assert!(bench.counts.has(Count::NoRoom));
     // It may have been taken on an earlier connection, so it must not be refused either.
     client.send(Packet::Publish(Publish { dup: true, ..publish(QoS::ExactlyOnce, 3) })).await;
     assert_eq!(client.expect_end(ReasonCode::QuotaExceeded).await, 30 * SECOND);

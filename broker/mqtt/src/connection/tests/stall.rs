@@ -11,8 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, connect, publish, text};
+use super::counts::Count;
 use super::deliver::delivery;
-use super::fake::{Call, Count};
+use super::fake::Call;
 use super::{Bench, SECOND, V5, V311, serve};
 use crate::connection::Closed;
 use crate::session::{Ended, Event};

@@ -7,7 +7,8 @@ use covey_codec::packet::{
 use covey_codec::{Packet, QoS, ReasonCode};
 
 use super::client::{connect, id, subscribe, text, unsubscribe};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
 use crate::connection::{Closed, Limits};
 use crate::session::Subscription;

@@ -18,7 +18,8 @@ use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::{ClientRequestBuilder, Message};
 
 use super::client::{Stream, connect, id, publish, subscribe, unsubscribe};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5};
 use crate::connection::{Closed, Rejected};
 use crate::listener::Transport;

@@ -9,7 +9,8 @@ use covey_contract::config::Flapping;
 use tokio::time::{Instant, sleep};
 
 use super::client::{connect, publish, subscribe, text};
-use super::fake::{Call, Count};
+use super::counts::Count;
+use super::fake::Call;
 use super::{Bench, SECOND, V5, limits};
 use crate::connection::{Closed, Limits, Rejected};
 
@@ -39,6 +40,8 @@ async fn a_quota_counts_clients_that_were_there_before_and_admits_their_takeover
     assert_eq!(visit(&bench, ann("b")).await, ReasonCode::QuotaExceeded);
     assert_eq!(visit(&bench, ann("a")).await, ReasonCode::Success);
     assert_eq!(visit(&bench, ann("b")).await, ReasonCode::QuotaExceeded);
+    let counted = [Rejected::Quota, Rejected::ConnectionLimit].map(|reason| bench.counts.has(Count::Rejected(reason)));
+    assert_eq!(counted, [true, false], "it is no limit of the broker");
     assert_eq!(visit(&bench, connect(V5)).await, ReasonCode::Success, "another user");
     drop(first);
     bench.all_over().await;

@@ -73,7 +73,7 @@ pub(super) async fn until_firing(
 
 /// Raises the alerts that clients can raise, side by side, and waits until they have cleared.
 pub(super) async fn by_clients(tester: &Tester<'_>, watch: &Watch) -> Result<()> {
-    let [crowded, twin, logins, denied, dropped, growing, missed, slow, retained, memory] = super::BY_CLIENTS;
+    let [crowded, twin, logins, denied, dropped, growing, missed, slow, closed, retained, memory] = super::BY_CLIENTS;
     let crowd = async { tokio::try_join!(crowd(tester), passers(tester)).map(drop) };
     tokio::try_join!(
         until_firing(watch, crowded, crowd),
@@ -84,6 +84,7 @@ pub(super) async fn by_clients(tester: &Tester<'_>, watch: &Watch) -> Result<()>
         until_firing(watch, growing, backlog(tester)),
         until_firing(watch, missed, full_queue(tester)),
         until_firing(watch, slow, silent_reader(tester)),
+        until_firing(watch, closed, overrun_reader(tester)),
         until_firing(watch, retained, retained_messages(tester)),
         until_firing(watch, memory, long_filters(tester)),
     )?;
@@ -198,6 +199,20 @@ async fn silent_reader(tester: &Tester<'_>) -> Result<()> {
     reader.subscribe("t/silent").await?;
     tester.connect(1, "talker").await?.publish("t/silent", "x").await?;
     pending().await
+}
+
+/// A client with a transient session that acknowledges nothing and gets more than its window and its queue hold.
+async fn overrun_reader(tester: &Tester<'_>) -> Result<()> {
+    let options = Options { clean_start: true, ..tester.options("overrun") };
+    let mut writer = tester.connect(2, "flooder").await?;
+    loop {
+        let (mut reader, _) = Client::admitted(&tester.local.address(2), &options).await?;
+        reader.subscribe("t/overrun").await?;
+        for _ in 0..50 {
+            writer.publish("t/overrun", &"x".repeat(60_000)).await?;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
 async fn retained_messages(tester: &Tester<'_>) -> Result<()> {

@@ -23,7 +23,7 @@ use machine::Machine;
 use watch::Watch;
 
 /// Alerts that clients provoke, side by side.
-const BY_CLIENTS: [&[&str]; 10] = [
+const BY_CLIENTS: [&[&str]; 11] = [
     &["MqttConnectionsNearLimit", "MqttConnectionsRejected", "MqttConnectionChurn"],
     &["MqttSessionTakeoverStorm"],
     &["MqttAuthFailures"],
@@ -32,6 +32,7 @@ const BY_CLIENTS: [&[&str]; 10] = [
     &["MqttBacklogGrowing", "MqttSessionQueueNearLimit"],
     &["MqttSessionMissedMessages"],
     &["MqttSlowConsumers"],
+    &["MqttSlowClientsDisconnected"],
     &["MqttRetainedNearLimit"],
     &["MqttSessionMemoryNearLimit"],
 ];

@@ -1,0 +1,88 @@
+//! An observer that records what connections count.
+
+use covey_codec::{Packet, QoS};
+use parking_lot::Mutex;
+
+use crate::connection::{Closed, Observer, Rejected};
+
+/// An event that was counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Count {
+    Opened,
+    Closed(Closed),
+    Rejected(Rejected),
+    PublishDenied,
+    SubscribeDenied,
+    Revoked,
+    TooLarge(QoS),
+    Expired(QoS),
+    NotAllowed(QoS),
+    NoRoom,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Counts(Mutex<Vec<Count>>);
+
+impl Counts {
+    pub(super) fn all(&self) -> Vec<Count> {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn has(&self, count: Count) -> bool {
+        self.0.lock().contains(&count)
+    }
+
+    fn add(&self, count: Count) {
+        self.0.lock().push(count);
+    }
+}
+
+impl Observer for Counts {
+    fn opened(&self) {
+        self.add(Count::Opened);
+    }
+
+    fn closed(&self, reason: Closed) {
+        self.add(Count::Closed(reason));
+    }
+
+    fn rejected(&self, reason: Rejected) {
+        self.add(Count::Rejected(reason));
+    }
+
+    fn received(&self, _packet: &Packet) {}
+
+    fn sent(&self, _packet: &Packet) {}
+
+    fn bytes_received(&self, _bytes: usize) {}
+
+    fn bytes_sent(&self, _bytes: usize) {}
+
+    fn publish_denied(&self) {
+        self.add(Count::PublishDenied);
+    }
+
+    fn subscribe_denied(&self) {
+        self.add(Count::SubscribeDenied);
+    }
+
+    fn subscription_revoked(&self) {
+        self.add(Count::Revoked);
+    }
+
+    fn dropped_too_large(&self, qos: QoS) {
+        self.add(Count::TooLarge(qos));
+    }
+
+    fn dropped_no_room(&self) {
+        self.add(Count::NoRoom);
+    }
+
+    fn dropped_expired(&self, qos: QoS) {
+        self.add(Count::Expired(qos));
+    }
+
+    fn dropped_not_allowed(&self, qos: QoS) {
+        self.add(Count::NotAllowed(qos));
+    }
+}
