@@ -19,6 +19,10 @@ use super::log_store::LogStore;
 use super::raft::{Command, LeaderId, LogId, Membership, Vote, encode, encode_entry};
 use super::types::Member;
 
+/// Terms by which a recovery moves on. This replica may have missed elections that another group knows of: meta has the term of
+/// the last leader of each shard, and refuses the routes of a leader with a lower one.
+const SKIPPED_TERMS: u64 = 1 << 16;
+
 /// Writes into the log that `node` is the only voter of these groups, in one unit. `commands` follow in their groups. Called
 /// before [`RaftGroups::start`](super::RaftGroups::start); a repetition is harmless.
 ///
@@ -39,7 +43,7 @@ pub fn take_over<'a>(
                 return Err(io::Error::other(format!("this disk has no replica of group {group}")));
             };
             let voted = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-            let term = last.leader_id.term.max(voted).saturating_add(1);
+            let term = last.leader_id.term.max(voted).saturating_add(SKIPPED_TERMS);
             let voters =
                 Membership::new(vec![[node].into()], BTreeMap::from([(node, member)])).map_err(io::Error::other)?;
             let command = commands.get(group).map(|command| EntryPayload::Normal(Command(command.clone())));

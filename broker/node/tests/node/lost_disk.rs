@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto::JoinRequest;
+use covey_core::meta::Command;
 use covey_mqtt::session::{Ended, Published, Session};
 use covey_node::Obsolete;
-use covey_types::{GroupId, NodeId, Ordinal};
+use covey_raft::{Member, take_over};
+use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 use futures::future::join_all;
 
 use crate::client::Client;
@@ -313,6 +315,22 @@ async fn a_restored_node_that_gets_no_epoch_ends_and_serves_after_its_restart() 
     cluster.start(0).await;
     publish(&cluster.admitted(0, "publisher").await.session, 10).await;
     all_arrive(&cluster, 1, 11).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_shard_serves_although_meta_knows_a_leader_of_a_later_term() {
+    let mut cluster = TestCluster::formed(1).await;
+    let node = cluster.node(0).id();
+    cluster.stop(0).await;
+    let fence = Command::FenceShard { shard: ShardId::new(0), order: 100 << 32 };
+    let commands = [(GroupId::META, fence.encode())].into();
+    take_over(&cluster.open_log(0), node, Member { ordinal: Ordinal::new(0) }, &[GroupId::META], &commands)
+        .await
+        .unwrap();
+    cluster.recover(0).await;
+    for worker in 0..WORKERS {
+        cluster.admitted(0, &format!("worker-{worker}")).await;
+    }
 }
 
 /// The two disks are a majority of the voters that they know.
