@@ -164,9 +164,11 @@ impl connection::Observer for MetricsObserver {
 
     fn sent(&self, packet: &Packet) {
         self.0.clients.packets_sent.get(kind(packet)).inc();
-        if let Packet::Publish(publish) = packet {
-            self.0.messages.publish_sent.get(publish.qos).inc();
-        }
+    }
+
+    fn delivered(&self, qos: QoS) {
+        self.0.clients.packets_sent.get(PacketType::Publish).inc();
+        self.0.messages.publish_sent.get(qos).inc();
     }
 
     fn bytes_received(&self, bytes: usize) {

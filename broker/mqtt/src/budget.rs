@@ -144,9 +144,16 @@ pub struct Backlog(Arc<Waiting>);
 #[derive(Debug)]
 struct Waiting {
     node: Budget,
+    /// Of records, and of messages that must not be dropped.
     bytes: AtomicUsize,
-    /// The part of `bytes` that may be dropped.
+    /// Of messages that may be dropped.
     qos0_bytes: AtomicUsize,
+}
+
+impl Waiting {
+    fn counter(&self, is_qos0: bool) -> &AtomicUsize {
+        if is_qos0 { &self.qos0_bytes } else { &self.bytes }
+    }
 }
 
 /// The place of a message in a [`Backlog`], until this value is dropped.
@@ -217,7 +224,7 @@ impl Backlog {
 
     /// Returns the bytes of the waiting messages, and those that its records are charged.
     pub fn bytes(&self) -> usize {
-        self.0.bytes.load(Relaxed)
+        self.0.bytes.load(Relaxed) + self.0.qos0_bytes.load(Relaxed)
     }
 
     /// Takes room for a message that must not be dropped; its queue has a bound of its own. Without room the connection has to
@@ -239,10 +246,7 @@ impl Backlog {
     fn take(&self, bytes: usize, is_qos0: bool) -> Room {
         let charged = bytes.min(UNSHARED_BYTES);
         self.0.node.add(charged);
-        self.0.bytes.fetch_add(bytes, Relaxed);
-        if is_qos0 {
-            self.0.qos0_bytes.fetch_add(bytes, Relaxed);
-        }
+        self.0.counter(is_qos0).fetch_add(bytes, Relaxed);
         Room { backlog: self.clone(), bytes, charged, is_qos0 }
     }
 }
@@ -251,10 +255,7 @@ impl Drop for Room {
     fn drop(&mut self) {
         let waiting = &self.backlog.0;
         waiting.node.release(self.charged);
-        waiting.bytes.fetch_sub(self.bytes, Relaxed);
-        if self.is_qos0 {
-            waiting.qos0_bytes.fetch_sub(self.bytes, Relaxed);
-        }
+        waiting.counter(self.is_qos0).fetch_sub(self.bytes, Relaxed);
     }
 }
 

@@ -7,5 +7,6 @@
 
 pub mod budget;
 pub mod connection;
+pub mod events;
 pub mod listener;
 pub mod session;

@@ -13,10 +13,11 @@ use bytes::Bytes;
 use covey_codec::packet::PublishProperties;
 use covey_codec::{MqttStr, PacketId, ProtocolVersion, QoS, ReasonCode};
 use futures::future::BoxFuture;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::budget::{Backlog, Room};
+use crate::events;
 
 /// Bytes that each filter of an unanswered SUBSCRIBE or UNSUBSCRIBE is charged besides its text, once by the connection and once by a
 /// durable session. Several lists have it on its way into the log.
@@ -93,8 +94,8 @@ pub struct Delivery {
     pub packet_id: Option<PacketId>,
     /// DUP flag: the message was sent before.
     pub dup: bool,
-    /// The message as the client receives it; its expiry is what was left at `since`.
-    pub message: Message,
+    /// The message as the client receives it; its expiry is what was left at `since`. Other receivers may share it.
+    pub message: Arc<Message>,
     /// Identifiers of the matching subscriptions.
     pub subscription_identifiers: Vec<u32>,
     /// Since when the message waits for the client; `None` without expiry. The connection reduces the expiry by that time
@@ -106,7 +107,8 @@ pub struct Delivery {
 
 impl Delivery {
     /// Returns a message that was not sent before and waits from now on. It has no packet id yet.
-    pub fn new(message: Message, subscription_identifiers: Vec<u32>) -> Self {
+    pub fn new(message: impl Into<Arc<Message>>, subscription_identifiers: Vec<u32>) -> Self {
+        let message: Arc<Message> = message.into();
         let since = message.properties.message_expiry_interval.map(|_| Instant::now());
         Self { packet_id: None, dup: false, message, subscription_identifiers, since, room: None }
     }
@@ -115,7 +117,7 @@ impl Delivery {
 /// Event from the node to a connection.
 #[derive(Debug)]
 pub enum Event {
-    /// Send a message. Boxed, because a channel allocates room for 32 events when it is created.
+    /// Send a message. Boxed, because queues keep some unused slots.
     Deliver(Box<Delivery>),
     /// Send PUBREL again for a QoS 2 message whose PUBREC was committed on an earlier connection ([MQTT-4.4.0-1]).
     Release(PacketId),
@@ -190,7 +192,7 @@ pub struct Connected<S> {
     /// Requests of the connection.
     pub session: S,
     /// Events for the connection.
-    pub events: mpsc::Receiver<Event>,
+    pub events: events::Receiver,
     /// Bytes of the messages that wait for the connection, and the budget of the node.
     pub backlog: Backlog,
 }
@@ -214,6 +216,11 @@ pub trait Session: Send + Sync + 'static {
         message: Message,
         packet_id: Option<PacketId>,
     ) -> impl Future<Output = Published> + Send + 'static;
+
+    /// Starts a publish of QoS 0 as [`publish`](Self::publish) does, without the cost of an answer.
+    fn publish_unanswered(&self, message: Message) {
+        drop(self.publish(message, None));
+    }
 
     /// Handles PUBREL from the client, which frees the packet id. Resolves to `false` if the id was not in use (0x92).
     fn release(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static;

@@ -3,11 +3,11 @@
 //! The body of a packet is measured and written by the same function, so that the remaining length is right. Rules of
 //! who may send which packet are up to the caller. A packet that the wire format cannot express is an [`EncodeError`].
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
 use crate::decode::kind;
 use crate::error::EncodeError;
-use crate::packet::{Packet, ProtocolVersion};
+use crate::packet::{Packet, ProtocolVersion, PublishRef};
 use crate::varint;
 use crate::wire::{Count, Sink};
 
@@ -26,25 +26,23 @@ mod subscribe;
 pub fn encode(packet: &Packet, version: ProtocolVersion, out: &mut BytesMut) -> Result<(), EncodeError> {
     let len = body_len(packet, version)?;
     out.reserve(len.saturating_add(5));
-    fixed_header(packet, len, out);
+    fixed_header(first_byte(packet), len, out);
     body(packet, version, out);
     Ok(())
 }
 
-/// Appends one packet to `out`, except the payload of a PUBLISH. Returns that payload, which the caller sends next without a
-/// copy; it is empty for other packets.
+/// Appends a PUBLISH to `out` without its payload, which the caller sends next.
 ///
 /// # Errors
 /// Fails as [`encode`] does.
-pub fn encode_head(packet: &Packet, version: ProtocolVersion, out: &mut BytesMut) -> Result<Bytes, EncodeError> {
-    let Packet::Publish(message) = packet else { return encode(packet, version, out).map(|()| Bytes::new()) };
-    fixed_header(packet, body_len(packet, version)?, out);
+pub fn encode_head(message: PublishRef<'_>, version: ProtocolVersion, out: &mut BytesMut) -> Result<(), EncodeError> {
+    fixed_header(kind::PUBLISH << 4 | publish::flags(message), message.body_len(version)?, out);
     publish::head(message, version, out);
-    Ok(message.payload.clone())
+    Ok(())
 }
 
-fn fixed_header(packet: &Packet, body_len: usize, out: &mut BytesMut) {
-    out.u8(first_byte(packet));
+fn fixed_header(first_byte: u8, body_len: usize, out: &mut BytesMut) {
+    out.u8(first_byte);
     out.varint(u32::try_from(body_len).unwrap_or(varint::MAX));
 }
 
@@ -55,6 +53,23 @@ impl Packet {
     /// Fails as [`encode`] does.
     pub fn encoded_len(&self, version: ProtocolVersion) -> Result<usize, EncodeError> {
         Ok(framed_len(body_len(self, version)?))
+    }
+}
+
+impl PublishRef<'_> {
+    /// Returns the number of bytes of the packet, including the fixed header and the payload.
+    ///
+    /// # Errors
+    /// Fails as [`encode`] does.
+    pub fn encoded_len(self, version: ProtocolVersion) -> Result<usize, EncodeError> {
+        Ok(framed_len(self.body_len(version)?))
+    }
+
+    fn body_len(self, version: ProtocolVersion) -> Result<usize, EncodeError> {
+        publish::check_packet_id(self.qos, self.packet_id)?;
+        let mut count = Count::default();
+        publish::publish(self, version, &mut count);
+        checked_len(&count)
     }
 }
 
@@ -95,7 +110,7 @@ fn first_byte(packet: &Packet) -> u8 {
     let (kind, flags) = match packet {
         Packet::Connect(_) => (kind::CONNECT, 0),
         Packet::ConnAck(_) => (kind::CONNACK, 0),
-        Packet::Publish(publish) => (kind::PUBLISH, publish::flags(publish.dup, publish.qos, publish.retain)),
+        Packet::Publish(publish) => (kind::PUBLISH, publish::flags(publish.into())),
         Packet::PubAck(_) => (kind::PUBACK, 0),
         Packet::PubRec(_) => (kind::PUBREC, 0),
         Packet::PubRel(_) => (kind::PUBREL, 0b0010),
@@ -116,7 +131,7 @@ fn body<S: Sink>(packet: &Packet, version: ProtocolVersion, out: &mut S) {
     match packet {
         Packet::Connect(connect) => connect::connect(connect, out),
         Packet::ConnAck(ack) => connect::connack(ack, version, out),
-        Packet::Publish(publish) => publish::publish(publish, version, out),
+        Packet::Publish(publish) => publish::publish(publish.into(), version, out),
         Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubRel(ack) | Packet::PubComp(ack) => {
             publish::ack(ack, version, out);
         }

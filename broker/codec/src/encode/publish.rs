@@ -1,7 +1,7 @@
 //! Encodes PUBLISH and its acknowledgements (3.3 to 3.7) after their fixed headers.
 
 use crate::error::EncodeError;
-use crate::packet::{Ack, AckProperties, PacketId, ProtocolVersion, Publish, PublishProperties, QoS};
+use crate::packet::{Ack, AckProperties, PacketId, ProtocolVersion, PublishProperties, PublishRef, QoS};
 use crate::property::{id, put_binary, put_list, put_text, put_u8, put_u16, put_u32, put_user};
 use crate::reason::ReasonCode;
 use crate::wire::Sink;
@@ -14,23 +14,23 @@ pub(super) fn check_packet_id(qos: QoS, packet_id: Option<PacketId>) -> Result<(
 }
 
 /// Returns the low four bits of the fixed header.
-pub(super) fn flags(dup: bool, qos: QoS, retain: bool) -> u8 {
-    u8::from(dup) << 3 | u8::from(qos) << 1 | u8::from(retain)
+pub(super) fn flags(publish: PublishRef<'_>) -> u8 {
+    u8::from(publish.dup) << 3 | u8::from(publish.qos) << 1 | u8::from(publish.retain)
 }
 
-pub(super) fn publish<S: Sink>(publish: &Publish, version: ProtocolVersion, out: &mut S) {
+pub(super) fn publish<S: Sink>(publish: PublishRef<'_>, version: ProtocolVersion, out: &mut S) {
     head(publish, version, out);
-    out.raw(&publish.payload);
+    out.raw(publish.payload);
 }
 
 /// Encodes the variable header.
-pub(super) fn head<S: Sink>(publish: &Publish, version: ProtocolVersion, out: &mut S) {
-    out.text(&publish.topic);
+pub(super) fn head<S: Sink>(publish: PublishRef<'_>, version: ProtocolVersion, out: &mut S) {
+    out.text(publish.topic);
     if let Some(packet_id) = publish.packet_id {
         out.u16(packet_id.get());
     }
     if version == ProtocolVersion::V5 {
-        put_list(out, |s| publish_properties(&publish.properties, s), |s| publish_properties(&publish.properties, s));
+        put_list(out, |s| publish_properties(publish.properties, s), |s| publish_properties(publish.properties, s));
     }
 }
 

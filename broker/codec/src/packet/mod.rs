@@ -14,7 +14,7 @@ mod subscribe;
 pub use ack::{Ack, AckProperties};
 pub use connect::{ConnAck, ConnAckProperties, Connect, ConnectProperties, Will, WillProperties};
 pub use disconnect::{Auth, AuthProperties, Disconnect, DisconnectProperties};
-pub use publish::{PayloadFormat, Publish, PublishProperties};
+pub use publish::{PayloadFormat, Publish, PublishProperties, PublishRef};
 pub use subscribe::{
     RetainHandling, SubAck, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions, UnsubAck, Unsubscribe,
     UnsubscribeProperties,

@@ -24,6 +24,26 @@ pub struct Publish {
     pub payload: Bytes,
 }
 
+/// A [`Publish`] with borrowed fields, by which many receivers share one message. The fields are documented there.
+#[derive(Debug, Clone, Copy)]
+#[expect(missing_docs, reason = "they are those of Publish")]
+pub struct PublishRef<'a> {
+    pub dup: bool,
+    pub qos: QoS,
+    pub retain: bool,
+    pub topic: &'a MqttStr,
+    pub packet_id: Option<PacketId>,
+    pub properties: &'a PublishProperties,
+    pub payload: &'a Bytes,
+}
+
+impl<'a> From<&'a Publish> for PublishRef<'a> {
+    fn from(publish: &'a Publish) -> Self {
+        let Publish { dup, qos, retain, ref topic, packet_id, ref properties, ref payload } = *publish;
+        Self { dup, qos, retain, topic, packet_id, properties, payload }
+    }
+}
+
 /// Declared format of a payload (3.3.2.3.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]

@@ -13,10 +13,10 @@ proptest! {
         message in strategy::publish(strategy::From::Server),
         version in strategy::version(),
     ) {
-        let (packet, mut whole, mut parts) = (Packet::Publish(message), BytesMut::new(), BytesMut::new());
-        encode(&packet, version, &mut whole).unwrap();
-        let payload = encode_head(&packet, version, &mut parts).unwrap();
-        parts.extend_from_slice(&payload);
+        let (mut whole, mut parts) = (BytesMut::new(), BytesMut::new());
+        encode_head((&message).into(), version, &mut parts).unwrap();
+        parts.extend_from_slice(&message.payload);
+        encode(&Packet::Publish(message), version, &mut whole).unwrap();
         prop_assert_eq!(parts, whole);
     }
 }
@@ -27,7 +27,7 @@ fn packet_id_and_qos_have_to_agree() {
     let with = Publish { packet_id: PacketId::new(1), ..Publish::default() };
     for publish in [without, with] {
         let mut out = BytesMut::new();
-        assert_eq!(encode_head(&Packet::Publish(publish), ProtocolVersion::V5, &mut out), Err(EncodeError::PacketId));
+        assert_eq!(encode_head((&publish).into(), ProtocolVersion::V5, &mut out), Err(EncodeError::PacketId));
         assert!(out.is_empty());
     }
 }

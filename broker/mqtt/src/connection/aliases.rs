@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-use covey_codec::packet::Publish;
 use covey_codec::{MqttStr, Packet, ReasonCode};
 
 use super::close::{Closed, Ending};
@@ -82,6 +81,15 @@ pub(super) struct SentAliases {
     maximum: u16,
 }
 
+/// The alias of a topic towards a client.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Alias {
+    /// It replaces the topic.
+    Known(u16),
+    /// It is sent with the topic. The sender then calls [`SentAliases::set`].
+    New(u16),
+}
+
 impl SentAliases {
     /// Creates an empty mapping for a client that accepts aliases from 1 to `maximum`; `None` if it accepts none.
     pub(super) fn new(maximum: Option<u16>) -> Option<Box<Self>> {
@@ -89,24 +97,17 @@ impl SentAliases {
         Some(Box::new(Self { topics: HashMap::new(), maximum }))
     }
 
-    /// Replaces the topic by its alias if the client knows it. Otherwise adds a new alias to the PUBLISH, if one is left.
-    /// Returns whether it added one; the caller then calls [`SentAliases::set`] after it has sent the PUBLISH.
-    pub(super) fn apply(&self, publish: &mut Publish) -> bool {
-        if let Some(alias) = self.topics.get(publish.topic.as_str()) {
-            publish.topic = MqttStr::default();
-            publish.properties.topic_alias = Some(*alias);
-            return false;
+    /// Returns the alias of a topic; `None` if it has none and gets none.
+    pub(super) fn of(&self, topic: &MqttStr) -> Option<Alias> {
+        if let Some(alias) = self.topics.get(topic.as_str()) {
+            return Some(Alias::Known(*alias));
         }
         let next = u16::try_from(self.topics.len() + 1).unwrap_or(u16::MAX);
-        let is_new = next <= self.maximum && TOPIC_LENGTHS.contains(&publish.topic.len());
-        publish.properties.topic_alias = is_new.then_some(next);
-        is_new
+        (next <= self.maximum && TOPIC_LENGTHS.contains(&topic.len())).then_some(Alias::New(next))
     }
 
     /// Notes that the client has received a new alias.
-    pub(super) fn set(&mut self, publish: &Publish) {
-        if let Some(alias) = publish.properties.topic_alias {
-            self.topics.insert(publish.topic.detached(), alias);
-        }
+    pub(super) fn set(&mut self, topic: &MqttStr, alias: u16) {
+        self.topics.insert(topic.detached(), alias);
     }
 }

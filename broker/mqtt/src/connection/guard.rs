@@ -187,8 +187,11 @@ pub trait Observer: Send + Sync + 'static {
     /// A packet was received from a client.
     fn received(&self, packet: &Packet);
 
-    /// A packet was queued for a client.
+    /// A packet other than PUBLISH was queued for a client.
     fn sent(&self, packet: &Packet);
+
+    /// A PUBLISH was queued for a client.
+    fn delivered(&self, qos: QoS);
 
     /// Bytes were received from a client.
     fn bytes_received(&self, bytes: usize);

@@ -75,8 +75,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             return Ok(());
         }
         let Some(id) = packet_id else {
-            // QoS 0: the publish starts at once and is not acknowledged.
-            self.session.publish(message, None).now_or_never();
+            self.session.publish_unanswered(message);
             return Ok(());
         };
         let reply = acknowledgement(qos);

@@ -23,10 +23,8 @@ impl KeepAlive {
     }
 
     /// Restarts the timer: a packet came, or the connection was not read.
-    pub(super) fn touch(&mut self) {
-        if self.patience.is_some() {
-            self.heard = Instant::now();
-        }
+    pub(super) fn touch(&mut self, now: Instant) {
+        self.heard = now;
     }
 
     /// Returns the time at which the client counts as gone: after one and a half times the keep alive [MQTT-3.1.2-22].

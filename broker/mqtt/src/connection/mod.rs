@@ -67,8 +67,10 @@ pub use drain::Drain;
 pub use guard::{AuthRequest, AuthStep, Denial, Denied, Guard, Observer, Principal};
 pub use limits::Limits;
 
+use self::arrival::CountedClient;
 use self::flapping::Detector;
 use self::meter::Meters;
+use self::open::Connection;
 use self::quota::Accounts;
 use self::refusals::RefusalLog;
 use self::slots::{Slots, permits};
@@ -209,20 +211,33 @@ where
     G: Guard,
 {
     // Boxed, so that an idle connection does not keep the memory of its handshake.
-    let accepted = caught("handshake", Box::pin(handshake::accept(&mut io, &arrival, &context))).await;
+    let Some((open, _counted)) = Box::pin(admit(&mut io, arrival, &context)).await else { return };
+    if caught("connection", open.run(&mut io)).await.is_err() {
+        context.observer.closed(Closed::InternalError);
+    }
+}
+
+/// Makes the handshake of MQTT. Returns `None` for a client that is refused, once it has its answer.
+async fn admit<IO, N, G>(
+    io: &mut IO,
+    arrival: Box<Arrival>,
+    context: &Arc<Context<N, G>>,
+) -> Option<(Box<Connection<N, G>>, CountedClient)>
+where
+    IO: AsyncRead + AsyncWrite + Unpin + Send,
+    N: Sessions,
+    G: Guard,
+{
+    let accepted = caught("handshake", handshake::accept(io, &arrival, context)).await;
     match accepted {
-        Err(_) => context.observer.rejected(Rejected::InternalError),
-        Ok(Ok(open)) => {
-            let _counted = arrival.admit();
-            if caught("connection", open.run(io)).await.is_err() {
-                context.observer.closed(Closed::InternalError);
-            }
-        }
+        Ok(Ok(open)) => return Some((open, arrival.admit())),
         Ok(Err(refused)) => {
             let handshake::RefusedClient { refusal, output } = *refused;
             context.observer.rejected(refusal.rejected);
             context.refusals.write(None, refusal.rejected, &refusal.detail);
             wire::say_goodbye(io, output, None).await;
         }
+        Err(_) => context.observer.rejected(Rejected::InternalError),
     }
+    None
 }

@@ -15,7 +15,7 @@ use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::info;
@@ -39,6 +39,7 @@ use super::replies::{Replies, Reply};
 use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodbye};
 use crate::budget::Backlog;
+use crate::events;
 use crate::session::{Event, Session, Sessions};
 
 /// Most packets that are handled in one turn. One read can bring thousands, which would delay all other tasks of the
@@ -56,7 +57,7 @@ const REST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Result of a successful handshake; [`Connection`] documents the fields.
 pub(super) struct Parts<N: Sessions, G: Guard> {
     pub(super) session: Owned<N::Session>,
-    pub(super) events: mpsc::Receiver<Event>,
+    pub(super) events: events::Receiver,
     pub(super) backlog: Backlog,
     pub(super) is_resumed: bool,
     /// Filters of a resumed session.
@@ -134,7 +135,7 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     /// Its part in the budget of the node.
     pub(super) memory: Memory,
     /// Events from the node.
-    pub(super) events: mpsc::Receiver<Event>,
+    pub(super) events: events::Receiver,
     /// Keep alive timer.
     keep_alive: KeepAlive,
     /// What the client may still send; `None` if its rates are not limited.
@@ -217,15 +218,20 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Serves the client until the connection ends.
-    pub(super) async fn run<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, mut io: IO) {
+    pub(super) async fn run<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, io: &mut IO) {
         info!(user = self.principal.name(), "connection opened");
-        let mut ending = self.serve(&mut io).await;
-        if ending.closed == Closed::Lost && !self.output.is_idle() {
-            // Boxed, so that an idle connection does not keep memory for it.
-            let rest = Box::pin(timeout(REST_TIMEOUT, self.read_rest(&mut io)));
-            if let Ok(Err(last)) = rest.await {
-                ending = last;
-            }
+        let ending = self.serve(io).await;
+        // Boxed, so that an idle connection does not keep memory for it.
+        Box::pin(self.close(io, ending)).await;
+    }
+
+    /// Ends the session and the stream.
+    async fn close<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, io: &mut IO, mut ending: Ending) {
+        if ending.closed == Closed::Lost
+            && !self.output.is_idle()
+            && let Ok(Err(last)) = timeout(REST_TIMEOUT, self.read_rest(io)).await
+        {
+            ending = last;
         }
         let (_slot, goodbye) = self.end(ending);
         if let Some((output, committed)) = goodbye {
@@ -313,7 +319,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 () = &mut timer => Ok(Wake::Timer),
             };
             if !readable {
-                self.keep_alive.touch();
+                self.keep_alive.touch(Instant::now());
             }
             let done = match wake {
                 Ok(Wake::Timer) => self.on_timer(io).await,
@@ -397,7 +403,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             let Some((packet, size)) = self.input.decode()? else { return Ok(false) };
             // The broker holds and stores the whole topic, so it counts in the bounds and rates.
             let size = size + self.aliases.omitted_bytes(&packet);
-            self.keep_alive.touch();
+            self.keep_alive.touch(began);
             self.context.observer.received(&packet);
             if let Some(pace) = &mut self.pace {
                 pace.count(&packet, size);

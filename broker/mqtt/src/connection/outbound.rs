@@ -1,11 +1,13 @@
 //! Sends packets to the client: deliveries and other events of the session, and replies that are ready.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
-use covey_codec::packet::{Ack, AckProperties, Publish, SubAck, UnsubAck};
+use covey_codec::packet::{Ack, AckProperties, PublishProperties, PublishRef, SubAck, UnsubAck};
 use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
 use tokio::time::Instant;
 
+use super::aliases::Alias;
 use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
@@ -21,7 +23,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn handle_events(&mut self) -> Result<bool, Ending> {
         let began = self.checks_deliveries.then(Instant::now);
         for _ in 0..EVENTS_PER_TURN {
-            let Some(event) = self.output.has_room().then(|| self.events.try_recv().ok()).flatten() else {
+            let Some(event) = self.output.has_room().then(|| self.events.try_recv()).flatten() else {
                 return Ok(false);
             };
             self.on_event(event)?;
@@ -135,40 +137,29 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
             return;
         }
-        let mut properties = message.properties;
-        let has_expired = since.is_some_and(|since| age(&mut properties.message_expiry_interval, since.elapsed()));
+        let mut properties = Cow::Borrowed(&message.properties);
+        let has_expired =
+            since.is_some_and(|since| age(&mut properties.to_mut().message_expiry_interval, since.elapsed()));
         // A message that may have been sent before is sent again in any case ([MQTT-4.3.3-7]).
         if has_expired && !dup {
             self.context.observer().dropped_expired(qos);
             return self.acknowledge(packet_id);
         }
-        properties.subscription_identifiers = subscription_identifiers;
-        let mut publish = Publish {
+        if !subscription_identifiers.is_empty() {
+            properties.to_mut().subscription_identifiers = subscription_identifiers;
+        }
+        let publish = PublishRef {
             dup,
             qos,
             retain: message.retain,
-            topic: message.topic,
+            topic: &message.topic,
             packet_id: packet_id.filter(|_| qos > QoS::AtMostOnce),
-            properties,
-            payload: message.payload,
+            properties: &properties,
+            payload: &message.payload,
         };
-        let sets_alias = self.sent_aliases.as_ref().is_some_and(|aliases| aliases.apply(&mut publish));
-        let mut packet = Packet::Publish(publish);
-        let mut sent = self.output.push(&packet);
-        if let (Packet::Publish(publish), Some(aliases)) = (&mut packet, &mut self.sent_aliases)
-            && sets_alias
-        {
-            if sent.is_ok() {
-                aliases.set(publish);
-            } else {
-                // The client may accept it without the bytes of the alias.
-                publish.properties.topic_alias = None;
-                sent = self.output.push(&packet);
-            }
-        }
-        match sent {
+        match self.push_publish(publish) {
             Ok(()) => {
-                self.context.observer().sent(&packet);
+                self.context.observer().delivered(qos);
                 match packet_id {
                     Some(packet_id) if qos > QoS::AtMostOnce => self.deliveries.sent(packet_id, qos),
                     _ => self.acknowledge(packet_id),
@@ -181,6 +172,28 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                     Some(begun) => self.release_dropped(begun),
                     None => self.acknowledge(packet_id),
                 }
+            }
+        }
+    }
+
+    /// Queues a PUBLISH, with a topic alias if the client accepts one.
+    fn push_publish(&mut self, publish: PublishRef<'_>) -> Result<(), Unsent> {
+        let Self { output, events, sent_aliases, .. } = self;
+        let mut push = |publish| output.push_publish(publish, || events.waiting().min(EVENTS_PER_TURN));
+        let Some(aliases) = sent_aliases else { return push(publish) };
+        let with = |alias| PublishProperties { topic_alias: Some(alias), ..publish.properties.clone() };
+        let (no_topic, properties);
+        match aliases.of(publish.topic) {
+            None => push(publish),
+            Some(Alias::Known(alias)) => {
+                (no_topic, properties) = (MqttStr::default(), with(alias));
+                push(PublishRef { topic: &no_topic, properties: &properties, ..publish })
+            }
+            Some(Alias::New(alias)) => {
+                properties = with(alias);
+                let sent = push(PublishRef { properties: &properties, ..publish });
+                // The client may accept it without the bytes of the alias.
+                sent.map(|()| aliases.set(publish.topic, alias)).or_else(|_| push(publish))
             }
         }
     }

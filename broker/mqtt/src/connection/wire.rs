@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use covey_codec::packet::PublishRef;
 use covey_codec::{DecodeError, Decoder, EncodeError, Packet, ProtocolVersion, encode, encode_head};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -207,9 +208,6 @@ impl Output {
     /// # Errors
     /// Fails if the packet is too large for the client or cannot be encoded. Nothing is queued then.
     pub(super) fn push(&mut self, packet: &Packet) -> Result<(), Unsent> {
-        if matches!(packet, Packet::Publish(publish) if publish.payload.len() >= SHARED_PAYLOAD) {
-            return self.push_shared(packet);
-        }
         let begin = self.bytes.len();
         encode(packet, self.version, &mut self.bytes)?;
         if self.bytes.len() - begin > self.limit {
@@ -219,12 +217,32 @@ impl Output {
         Ok(())
     }
 
-    fn push_shared(&mut self, packet: &Packet) -> Result<(), Unsent> {
-        if packet.encoded_len(self.version)? > self.limit {
+    /// Queues a PUBLISH. `following` returns the number of those that are expected before the next write.
+    ///
+    /// # Errors
+    /// Fails as [`Output::push`] does.
+    pub(super) fn push_publish(
+        &mut self,
+        publish: PublishRef<'_>,
+        following: impl FnOnce() -> usize,
+    ) -> Result<(), Unsent> {
+        let size = publish.encoded_len(self.version)?;
+        if size > self.limit {
             return Err(Unsent::TooLarge);
         }
-        let payload = encode_head(packet, self.version, &mut self.bytes)?;
-        self.earlier.push_back((std::mem::take(&mut self.bytes).freeze(), payload));
+        if publish.payload.len() >= SHARED_PAYLOAD {
+            encode_head(publish, self.version, &mut self.bytes)?;
+            // A copy, since the buffer may have much unused room.
+            let head = Bytes::copy_from_slice(&std::mem::take(&mut self.bytes));
+            self.earlier.push_back((head, publish.payload.clone()));
+            return Ok(());
+        }
+        if self.bytes.is_empty() {
+            // Growing step by step would copy each byte once more. The buffer of a client that is not behind can reach that size too.
+            self.bytes.reserve((size * (1 + following())).min(2 * ALLOWANCE));
+        }
+        encode_head(publish, self.version, &mut self.bytes)?;
+        self.bytes.extend_from_slice(publish.payload);
         Ok(())
     }
 

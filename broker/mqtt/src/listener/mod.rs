@@ -136,7 +136,7 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         let socket = BoundedSocket::new(socket, self.context.send_buffers().clone());
         let arrival = Arrival { address: peer, certificate: None, place, clients: self.clients.clone() };
         let (transport, context) = (Arc::clone(&self.transport), Arc::clone(&self.context));
-        self.context.drain().tasks().spawn(async move { transport.serve(socket, arrival, context).await });
+        self.context.drain().tasks().spawn(transport.serve(socket, arrival, context));
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use covey_contract::address::Block;
 use covey_contract::config::WebSocket as WebSocketSettings;
 use covey_supervise::caught;
+use futures::future::{FutureExt as _, OptionFuture};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
@@ -91,22 +92,40 @@ impl Transport {
     }
 
     /// Serves a client from its first byte to the end of its connection.
-    pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Unpin + Send, N: Sessions, G: Guard>(
-        &self,
+    pub(crate) fn serve<IO: AsyncRead + AsyncWrite + Unpin + Send, N: Sessions, G: Guard>(
+        self: Arc<Self>,
+        socket: IO,
+        arrival: Arrival,
+        context: Arc<Context<N, G>>,
+    ) -> impl Future<Output = ()> + Send {
+        // Boxed, so that an idle connection keeps neither the memory of its handshakes nor that of these parameters.
+        let opening = Box::pin(self.open_or_refuse(socket, arrival, context));
+        opening
+            .then(|opened| {
+                OptionFuture::from(opened.map(|(stream, arrival, context)| connection::serve(stream, arrival, context)))
+            })
+            .map(drop)
+    }
+
+    /// Makes the handshakes in front of MQTT within the connect timeout. Returns `None` for a socket that is refused, which it counts and logs.
+    async fn open_or_refuse<IO: AsyncRead + AsyncWrite + Unpin + Send, N: Sessions, G: Guard>(
+        self: Arc<Self>,
         socket: IO,
         mut arrival: Arrival,
         context: Arc<Context<N, G>>,
-    ) {
+    ) -> Option<(Stream<IO>, Arrival, Arc<Context<N, G>>)> {
         let (stopped, limit) = (context.drain().stopped(), context.limits().connect_timeout);
-        // Boxed, so that an idle connection does not keep the memory of its handshake.
         let opening = Box::pin(timeout(limit, self.open(socket, &mut arrival, &context)));
         let opened = caught("transport", stopped.run_until_cancelled(opening)).await;
         let refused = match opened {
-            Ok(Some(Ok(Ok(stream)))) => return connection::serve(stream, arrival, context).await,
+            Ok(Some(Ok(Ok(stream)))) => return Some((stream, arrival, context)),
             Ok(Some(Ok(Err(refused)))) => refused,
             Ok(Some(Err(_))) => Refused::Late,
             Ok(None) => Refused::Stopping,
-            Err(_) => return context.observer().rejected(Rejected::InternalError),
+            Err(_) => {
+                context.observer().rejected(Rejected::InternalError);
+                return None;
+            }
         };
         let (reason, peer) = (refused.reason(), arrival.address);
         context.observer().rejected(reason);
@@ -117,6 +136,7 @@ impl Transport {
         } else {
             context.refusals().write(Some(peer), reason, &refused);
         }
+        None
     }
 
     /// Makes the handshakes in front of MQTT. Sets the address of the client to that which a proxy names, and its

@@ -1,10 +1,10 @@
 //! Encoding of messages in log, state and frames: an MQTT 5 PUBLISH.
 
 use bytes::{Bytes, BytesMut};
-use covey_codec::packet::{Publish, PublishProperties};
-use covey_codec::{Decoder, MqttStr, Packet, ProtocolVersion, QoS};
+use covey_codec::packet::{Publish, PublishProperties, PublishRef};
+use covey_codec::{Decoder, MqttStr, Packet, ProtocolVersion, QoS, encode_head};
 use covey_core::shard::Publication;
-use covey_mqtt::budget::{ALLOWANCE, Budget};
+use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Message;
 
 /// Largest stored message in bytes, larger than any `maxPacketSize`.
@@ -19,18 +19,27 @@ const USER_PROPERTY_OVERHEAD: usize = size_of::<(MqttStr, MqttStr)>();
     reason = "texts and data were decoded from fields of 65,535 bytes, the packet is within MAX_ENCODED"
 )]
 pub(crate) fn encode(message: &Message) -> Bytes {
-    let publish = Publish {
-        dup: false,
-        qos: QoS::AtMostOnce,
-        retain: false,
-        topic: message.topic.clone(),
-        packet_id: None,
-        properties: message.properties.clone(),
-        payload: message.payload.clone(),
-    };
-    let mut bytes = BytesMut::new();
-    covey_codec::encode(&Packet::Publish(publish), ProtocolVersion::V5, &mut bytes).expect("a decoded message fits");
+    let Message { topic, payload, properties, .. } = message;
+    let publish =
+        PublishRef { dup: false, qos: QoS::AtMostOnce, retain: false, topic, packet_id: None, properties, payload };
+    let mut bytes = BytesMut::with_capacity(publish.encoded_len(ProtocolVersion::V5).expect("a decoded message fits"));
+    encode_head(publish, ProtocolVersion::V5, &mut bytes).expect("it has a length");
+    bytes.extend_from_slice(payload);
     bytes.freeze()
+}
+
+/// Returns a message of a client as shards and other nodes get it.
+pub(crate) fn publication(message: &Message, publisher: &str) -> Publication {
+    Publication {
+        topic: message.topic.as_str().into(),
+        qos: message.qos,
+        retain: message.retain,
+        publisher: Some(publisher.into()),
+        expiry: message.properties.message_expiry_interval,
+        retained_index: None,
+        once: None,
+        body: encode(message),
+    }
 }
 
 /// Returns a message of QoS 0 that no client has published.
@@ -54,14 +63,25 @@ pub(crate) fn decode(body: &Bytes, qos: QoS, retain: bool, expiry: Option<u32>) 
     Some(Message { topic, payload, qos, retain, properties })
 }
 
-/// Gives a small message bytes of its own. Its fields are parts of the buffer from which it was read, and would keep all of that.
-pub(crate) fn detach(message: &mut Message) {
-    let expiry = message.properties.message_expiry_interval;
-    if size(message) < ALLOWANCE
-        && let Some(copy) = decode(&encode(message), message.qos, message.retain, expiry)
-    {
-        *message = copy;
-    }
+/// Returns a copy with bytes of its own. The fields of a message are parts of the buffer from which it was read, and would keep all of that.
+pub(crate) fn detached(message: &Message) -> Message {
+    let given = &message.properties;
+    let properties = PublishProperties {
+        payload_format_indicator: given.payload_format_indicator,
+        message_expiry_interval: given.message_expiry_interval,
+        topic_alias: None,
+        response_topic: given.response_topic.as_ref().map(MqttStr::detached),
+        correlation_data: given.correlation_data.as_deref().map(Bytes::copy_from_slice),
+        subscription_identifiers: Vec::new(),
+        content_type: given.content_type.as_ref().map(MqttStr::detached),
+        user_properties: given
+            .user_properties
+            .iter()
+            .map(|(name, value)| (name.detached(), value.detached()))
+            .collect(),
+    };
+    let (topic, payload) = (message.topic.detached(), Bytes::copy_from_slice(&message.payload));
+    Message { topic, payload, qos: message.qos, retain: message.retain, properties }
 }
 
 fn decode_publish(body: &[u8]) -> Option<Publish> {
@@ -75,11 +95,11 @@ fn decode_publish(body: &[u8]) -> Option<Publish> {
 /// Returns the bytes of memory that a decoded message is charged where messages wait.
 pub(crate) fn size(message: &Message) -> usize {
     let properties = &message.properties;
-    let texts = [&properties.response_topic, &properties.content_type].into_iter().flatten().map(MqttStr::len);
+    let length = |text: &Option<MqttStr>| text.as_ref().map_or(0, MqttStr::len);
+    let texts = length(&properties.response_topic) + length(&properties.content_type);
     let user = properties.user_properties.iter().map(|(name, value)| name.len() + value.len() + USER_PROPERTY_OVERHEAD);
     let data = properties.correlation_data.as_ref().map_or(0, Bytes::len);
-    let sum = texts.chain(user).sum::<usize>() + data;
-    MESSAGE_OVERHEAD + message.topic.len() + message.payload.len() + sum
+    MESSAGE_OVERHEAD + message.topic.len() + message.payload.len() + texts + user.sum::<usize>() + data
 }
 
 /// Charges the node for a decoded message, once for all clones of it.
@@ -143,7 +163,7 @@ pub(crate) fn delivery_size(delivery: &covey_mqtt::session::Delivery) -> usize {
     size(&delivery.message) + size_of_val(delivery.subscription_identifiers.as_slice())
 }
 
-/// Returns the bytes of the lists of a delivery, of which each receiver has its own copy.
+/// Returns the bytes of the lists of a delivery, of which each receiver may have its own copy.
 pub(crate) fn copied_size(delivery: &covey_mqtt::session::Delivery) -> usize {
     size_of_val(delivery.message.properties.user_properties.as_slice())
         + size_of_val(delivery.subscription_identifiers.as_slice())

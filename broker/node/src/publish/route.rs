@@ -6,22 +6,24 @@
 //!                                                      | no: the match is dropped and the caller keeps the PUBLISH
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_codec::QoS;
 use covey_core::shard::{Outcome, Publication};
 use covey_core::topic::Name;
 use covey_mqtt::budget::Budget;
-use covey_mqtt::session::Published;
-use covey_types::NodeEpoch;
+use covey_mqtt::session::{Message, Published};
+use covey_types::{NodeEpoch, ShardId};
 use tokio::sync::oneshot;
 
+use super::message;
 use crate::Observer;
 use crate::lease::Lease;
 use crate::session::Registry;
 use crate::shard;
 use crate::state::MetaReplica;
-use crate::transient::Peers;
+use crate::transient::{Outgoing, Peers};
 use crate::window::Dropped;
 
 /// Receipts that a routed message waits for.
@@ -55,6 +57,12 @@ pub(crate) enum Attempt {
     /// Every receiver gets it, and it may fill a window to twice its size. So if publishers have filled the window of a receiver
     /// that is down, the other receivers still get the will, and its device can connect again.
     Will,
+}
+
+/// The shards and the other nodes that want a message, each with its highest QoS.
+struct Receivers {
+    shards: BTreeMap<ShardId, QoS>,
+    peers: Vec<(Arc<Outgoing>, QoS)>,
 }
 
 /// Finds the receivers of a message and sends it to them.
@@ -105,23 +113,61 @@ impl Router {
         epoch: NodeEpoch,
     ) -> Result<PendingAck, Unrouted> {
         let Ok(name) = message.topic.parse::<Name>() else { return Ok(PendingAck::default()) };
+        let receivers = self.receivers(&name, message.qos, attempt, epoch)?;
+        let mut pending = self.send(receivers, message, attempt, epoch);
+        pending.matched += self.sessions.deliver(&name, message);
+        Ok(pending)
+    }
+
+    /// Routes a message of a client that is neither retained nor of QoS 2. It is encoded only if a shard or another node wants it.
+    ///
+    /// # Errors
+    /// Returns why nothing was sent.
+    pub(crate) fn route_at_once(
+        &self,
+        message: &Message,
+        publisher: &str,
+        epoch: NodeEpoch,
+    ) -> Result<PendingAck, Unrouted> {
+        let mut pending = PendingAck::default();
+        let Ok(name) = Name::new(message.topic.clone()) else { return Ok(pending) };
+        let receivers = self.receivers(&name, message.qos, Attempt::First, epoch)?;
+        if !receivers.shards.is_empty() || !receivers.peers.is_empty() {
+            pending = self.send(receivers, &message::publication(message, publisher), Attempt::First, epoch);
+        }
+        pending.matched += self.sessions.deliver_at_once(&name, message, publisher);
+        Ok(pending)
+    }
+
+    /// Returns the shards and nodes that want a message of this topic and QoS, if all of them have room for it.
+    fn receivers(
+        &self,
+        name: &Name,
+        published: QoS,
+        attempt: Attempt,
+        epoch: NodeEpoch,
+    ) -> Result<Receivers, Unrouted> {
         // Without a lease the routes and filters may be outdated.
         let matched = self.lease.throughout(epoch, || {
-            let shards = self.meta.state.read().matches(&name);
-            (shards, self.peers.wanting(&name))
+            let shards = self.meta.state.read().matches(name);
+            (shards, self.peers.wanting(name))
         });
         let (shards, peers) = matched.ok_or(Unrouted::NoLease)?;
-        let is_kept = |qos: QoS| qos.min(message.qos) > QoS::AtMostOnce;
+        let is_kept = |qos: QoS| qos.min(published) > QoS::AtMostOnce;
         let keeping = shards.iter().filter(|(_, qos)| is_kept(**qos)).filter_map(|(id, _)| self.shards.get(id.index()));
         let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
         let is_full = if attempt == Attempt::Will { Budget::is_exhausted } else { Budget::is_exceeded };
         if let Some(full) = keeping.map(|shard| shard.window()).chain(of_peers).find(|window| is_full(window)) {
             return Err(Unrouted::NoRoom(full.clone()));
         }
+        Ok(Receivers { shards, peers })
+    }
+
+    fn send(&self, receivers: Receivers, message: &Publication, attempt: Attempt, epoch: NodeEpoch) -> PendingAck {
         let mut pending = PendingAck::default();
-        for (shard, qos) in shards {
+        for (shard, qos) in receivers.shards {
             let Some(shard) = self.shards.get(shard.index()) else { continue };
-            if is_kept(qos) {
+            if qos.min(message.qos) > QoS::AtMostOnce {
                 pending.shards.push(shard.enqueue(epoch, message.clone(), attempt));
                 continue;
             }
@@ -131,7 +177,7 @@ impl Router {
                 self.count(shard.send_qos0(message));
             }
         }
-        for (peer, qos) in peers {
+        for (peer, qos) in receivers.peers {
             let qos = qos.min(message.qos);
             if qos == QoS::AtMostOnce {
                 let sent = peer.send_qos0(Publication { qos, ..message.clone() });
@@ -141,8 +187,7 @@ impl Router {
                 pending.peers.push(peer.send(message.clone()));
             }
         }
-        pending.matched += self.sessions.deliver(&name, message);
-        Ok(pending)
+        pending
     }
 
     fn count(&self, sent: Result<(), Dropped>) {

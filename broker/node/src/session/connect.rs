@@ -7,15 +7,16 @@ use std::time::Duration;
 use covey_codec::ReasonCode;
 use covey_core::shard::{Claim, Claimed, End, Operation, Outcome, Will};
 use covey_mqtt::budget::Backlog;
+use covey_mqtt::events;
 use covey_mqtt::session::{Close, ConnectRequest, Connected, Message, Sessions};
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tracing::{debug, info};
 
 use super::context::SessionContext;
 use super::inflight::Inflight;
-use super::local::{EVENT_CAPACITY, LocalSession, SessionState};
+use super::local::{LocalSession, SessionState};
 use super::node_session::NodeSession;
 use super::shares::Shares;
 use super::unanswered::Unanswered;
@@ -159,7 +160,7 @@ impl NodeSessions {
         connection: ConnectionId,
     ) -> Connected<NodeSession> {
         let context = &self.0;
-        let (events, receiver) = mpsc::channel(EVENT_CAPACITY);
+        let (events, receiver) = events::channel();
         let backlog = Backlog::new(context.budget.clone());
         let state = if claimed.durable {
             SessionState::Durable(Inflight::default())
@@ -174,7 +175,7 @@ impl NodeSessions {
             epoch,
             connection,
             has_will: request.will.is_some(),
-            events: Mutex::new(Some(events)),
+            events,
             state: Mutex::new(state),
             taken: Notify::new(),
             shares: Mutex::new(Shares::new(

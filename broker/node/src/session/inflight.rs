@@ -220,8 +220,8 @@ pub(super) mod tests {
         }
     }
 
-    fn waiting() -> Box<Delivery> {
-        Box::new(Delivery::new(message(), vec![]))
+    fn waiting() -> Delivery {
+        Delivery::new(message(), vec![])
     }
 
     pub(in crate::session) fn item(sequence: u64) -> Item {
@@ -295,9 +295,9 @@ pub(super) mod tests {
     fn a_transient_queue_is_bounded_and_keeps_to_the_window() {
         let mut transient = Queue::new(2);
         for _ in 0..QUEUE_MESSAGES {
-            transient.push(waiting()).unwrap();
+            transient.push(waiting().into()).unwrap();
         }
-        assert_eq!(transient.push(waiting()), Err(Full));
+        assert_eq!(transient.push(waiting().into()), Err(Full));
         let sent = transient.pump();
         assert_eq!(sent.len(), 2);
         assert!(transient.pump().is_empty());
@@ -322,7 +322,7 @@ pub(super) mod tests {
 
     /// Queues a message and returns the packet id under which it is sent at once.
     fn sent(queue: &mut Queue) -> PacketId {
-        queue.push(waiting()).unwrap();
+        queue.push(waiting().into()).unwrap();
         match queue.pump().pop() {
             Some(Event::Deliver(delivery)) => delivery.packet_id.unwrap(),
             other => panic!("{other:?}"),

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use covey_codec::{MqttStr, QoS};
 use covey_core::topic::Name;
 use covey_mqtt::budget::{Backlog, Room};
+use covey_mqtt::events;
 use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::{ConnectionId, NodeEpoch, OwnerEpoch};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, oneshot};
 
 use super::inflight::{Full, Inflight};
 use super::shares::Shares;
@@ -18,11 +19,8 @@ use crate::transient::TransientSession;
 /// Most QoS 0 messages that wait for a connection, as many as a transient queue holds. Further ones are dropped and
 /// counted.
 const MAX_QOS0_QUEUED: usize = 1000;
-/// Slots of a connection's event channel that QoS 0 does not use: for a window of deliveries with their PUBRELs, and
-/// for `Close`.
-const RESERVED_SLOTS: usize = 300;
-/// Capacity of a connection's event channel.
-pub(super) const EVENT_CAPACITY: usize = MAX_QOS0_QUEUED + RESERVED_SLOTS;
+/// Most events that wait for a connection. Those beyond QoS 0 are for a window of deliveries with their PUBRELs.
+const MAX_EVENTS: usize = MAX_QOS0_QUEUED + 300;
 
 /// A session that a connection of this node holds.
 #[derive(Debug)]
@@ -39,8 +37,8 @@ pub(super) struct LocalSession {
     pub(super) connection: ConnectionId,
     /// Whether the claim had a will.
     pub(super) has_will: bool,
-    /// Events for the connection; `None` once `Close` was sent, after which the channel ends.
-    pub(super) events: Mutex<Option<mpsc::Sender<Event>>>,
+    /// Events for the connection.
+    pub(super) events: events::Sender,
     /// Counts the messages that wait for the connection.
     pub(super) backlog: Backlog,
     /// Deliveries to the client, and all else of a transient session.
@@ -88,7 +86,7 @@ impl LocalSession {
     pub(super) fn charge_and_send(&self, mut events: Vec<Event>) {
         for event in &mut events {
             if let Event::Deliver(delivery) = event {
-                message::charge(&mut delivery.message, self.backlog.node());
+                message::charge(Arc::make_mut(&mut delivery.message), self.backlog.node());
                 if !self.admit(delivery) {
                     return;
                 }
@@ -119,7 +117,7 @@ impl LocalSession {
     /// registered until the connection has ended, because only that ends the claim and publishes the will.
     pub(super) fn send(&self, events: Vec<Event>) {
         for event in events {
-            if !self.offer(event, 0) {
+            if !self.events.offer(event, MAX_EVENTS) {
                 self.close(Close::QueueFull);
                 return;
             }
@@ -129,13 +127,13 @@ impl LocalSession {
     /// Sends a QoS 0 message if there is room; returns whether there was.
     pub(super) fn send_qos0(&self, mut delivery: Box<Delivery>) -> bool {
         self.take_room(&mut delivery, Backlog::admit_qos0);
-        delivery.room.is_some() && self.offer(Event::Deliver(delivery), RESERVED_SLOTS)
+        delivery.room.is_some() && self.events.offer(Event::Deliver(delivery), MAX_QOS0_QUEUED)
     }
 
-    /// Asks the connection for its subscriptions. Like QoS 0 messages, the question takes no reserved slot.
+    /// Asks the connection for its subscriptions. Like QoS 0 messages, the question is dropped if many events wait.
     pub(super) fn survey(&self) -> Surveyed {
         let (reply, filters) = oneshot::channel();
-        self.offer(Event::Survey(reply), RESERVED_SLOTS);
+        self.events.offer(Event::Survey(reply), MAX_QOS0_QUEUED);
         Surveyed { client_id: self.client.clone(), filters }
     }
 
@@ -157,26 +155,8 @@ impl LocalSession {
         }
     }
 
-    /// Queues `event` if at least `left` slots stay free afterwards; returns whether it was queued. One slot is always
-    /// reserved for `Close`.
-    fn offer(&self, event: Event, left: usize) -> bool {
-        let events = self.events.lock();
-        events.as_ref().is_some_and(|events| events.capacity() > left.max(1) && events.try_send(event).is_ok())
-    }
-
-    /// Waits until the connection has ended. Returns at once if it was asked to close.
-    pub(super) async fn closed(&self) {
-        let events = self.events.lock().clone();
-        if let Some(events) = events {
-            events.closed().await;
-        }
-    }
-
     /// Asks the connection to close; only the first call has an effect.
     pub(super) fn close(&self, why: Close) {
-        if let Some(events) = self.events.lock().take() {
-            // Fails if the connection has already ended.
-            drop(events.try_send(Event::Close(why)));
-        }
+        self.events.close(why);
     }
 }

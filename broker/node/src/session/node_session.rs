@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
-use covey_core::shard::{End, Operation, Outcome, Publication};
+use covey_core::shard::{End, Operation, Outcome};
 use covey_mqtt::session::{
     Close, Ended, Message, Published, REQUESTED_FILTER_BYTES, Session, Subscription, exchange_bytes,
 };
@@ -21,7 +21,7 @@ use super::local::{LocalSession, SessionState};
 use super::publish_queue::{Overfull, PublishQueue, QueuedPublish, Routed};
 use crate::channel::reply;
 use crate::clock::whole_seconds;
-use crate::publish::{Attempt, PendingAck, message};
+use crate::publish::PendingAck;
 use crate::shard::{Acknowledgement, ShardClient};
 
 /// A session and the connection that holds it.
@@ -45,27 +45,13 @@ enum Begun {
 }
 
 impl NodeSession {
-    pub(super) fn publication(&self, message: &Message) -> Publication {
-        Publication {
-            topic: message.topic.as_str().into(),
-            qos: message.qos,
-            retain: message.retain,
-            publisher: Some(self.local.client.clone()),
-            expiry: message.properties.message_expiry_interval,
-            retained_index: None,
-            once: None,
-            body: message::encode(message),
-        }
-    }
-
     /// Routes the message at once if nothing waits before it and it needs no commit; otherwise queues it.
     fn begin(&self, message: Message, packet: Option<PacketId>) -> Begun {
         let reservation = packet.map(|packet| self.reserve(packet));
         let mut queue = self.queue.lock();
         let at_once = !queue.is_busy() && !message.retain && packet.is_none();
         if at_once
-            && let Ok(pending) =
-                self.context.router.route(&self.publication(&message), Attempt::First, self.local.epoch)
+            && let Ok(pending) = self.context.router.route_at_once(&message, &self.local.client, self.local.epoch)
         {
             return Begun::Routed(pending);
         }
@@ -167,6 +153,10 @@ impl Session for NodeSession {
             }
             published
         }
+    }
+
+    fn publish_unanswered(&self, message: Message) {
+        self.begin(message, None);
     }
 
     fn release(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {

@@ -120,7 +120,10 @@ impl PublishQueue {
     /// # Errors
     /// Returns [`Overfull`] if a QoS 0 message does not fit.
     pub(super) fn push(&mut self, mut publish: QueuedPublish, node: &Budget) -> Result<Option<DropGuard>, Overfull> {
-        message::detach(&mut publish.message);
+        // A large one has nearly all of its buffer.
+        if message::size(&publish.message) < ALLOWANCE {
+            publish.message = message::detached(&publish.message);
+        }
         let bytes = qos_0_bytes(&publish.message);
         if publish.message.qos == QoS::AtMostOnce {
             let most = if node.is_exceeded() { ALLOWANCE } else { MAX_QOS_0_BYTES };

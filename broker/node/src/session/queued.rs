@@ -16,7 +16,7 @@ use super::node_session::NodeSession;
 use super::publish_queue::{QueuedPublish, Reservation, Routed};
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
-use crate::publish::{Attempt, Unrouted};
+use crate::publish::{Attempt, Unrouted, message};
 
 /// Most publishes of a session whose commits overlap.
 const MAX_TOGETHER: usize = 64;
@@ -63,7 +63,7 @@ impl NodeSession {
                     tokio::select! {
                         biased;
                         () = subscribed.wait() => {}
-                        () = self.local.closed() => {}
+                        () = self.local.events.closed() => {}
                     }
                 }
                 let is_in_turn =
@@ -168,7 +168,7 @@ impl NodeSession {
         tokio::select! {
             biased;
             leased = self.context.lease.until_valid(self.local.epoch) => leased.ok(),
-            () = self.local.closed() => None,
+            () = self.local.events.closed() => None,
         }
     }
 
@@ -178,14 +178,14 @@ impl NodeSession {
         tokio::select! {
             biased;
             () = window.relieved() => Some(()),
-            () = self.local.closed() => None,
+            () = self.local.events.closed() => None,
         }
     }
 
     /// Requests the commit of a retained message, in the order of the calls. The future waits for it and for the reservation.
     fn commit(&self, publish: QueuedPublish) -> BoxFuture<'static, Option<Committed>> {
         let QueuedPublish { message, reservation, routed, .. } = publish;
-        let mut publication = self.publication(&message);
+        let mut publication = message::publication(&message, &self.local.client);
         let (session, is_empty) = (self.clone(), message.payload.is_empty());
         let store =
             move |publication: &Publication| session.context.retained.store(session.local.epoch, publication, is_empty);

@@ -1,6 +1,6 @@
 //! Registry of the sessions whose connections are on this node, and deliveries to them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use covey_codec::QoS;
@@ -42,7 +42,43 @@ struct Sessions {
     /// By client id: the session with the newest owner epoch.
     clients: HashMap<Box<str>, Arc<LocalSession>>,
     /// By connection; includes those that are being taken over.
-    connections: HashMap<ConnectionId, Arc<LocalSession>>,
+    connections: BTreeMap<ConnectionId, Arc<LocalSession>>,
+}
+
+/// The retained message of which a message is the live copy.
+#[derive(Clone, Copy)]
+struct Retained<'a> {
+    /// Its retained index.
+    index: u64,
+    /// The encoded message.
+    body: &'a [u8],
+}
+
+/// One message with each pair of QoS and retain flag that its receivers get.
+struct Variants {
+    published: Arc<Message>,
+    others: Vec<Arc<Message>>,
+}
+
+impl Variants {
+    /// Charges the node for the message, once for all receivers and however long it waits for slow ones.
+    fn new(mut message: Message, budget: &Budget) -> Self {
+        message::charge(&mut message, budget);
+        Self { published: Arc::new(message), others: Vec::new() }
+    }
+
+    /// Returns the message as a session with these subscriptions gets it.
+    fn for_match(&mut self, matched: &Match) -> Arc<Message> {
+        let published = &self.published;
+        let (qos, retain) = (matched.qos.min(published.qos), matched.retain_as_published && published.retain);
+        let is_it = |known: &&Arc<Message>| known.qos == qos && known.retain == retain;
+        if let Some(known) = std::iter::once(published).chain(&self.others).find(is_it) {
+            return known.clone();
+        }
+        let variant = Arc::new(Message { qos, retain, ..Message::clone(published) });
+        self.others.push(variant.clone());
+        variant
+    }
 }
 
 impl std::fmt::Debug for Registry {
@@ -84,9 +120,7 @@ impl Registry {
                 sessions.clients.remove(&session.client);
                 sessions.clients.shrink_if_sparse();
             }
-            let removed = sessions.connections.remove(&session.connection).is_some();
-            sessions.connections.shrink_if_sparse();
-            removed
+            sessions.connections.remove(&session.connection).is_some()
         };
         if let SessionState::Transient(transient) = &mut *session.state.lock() {
             transient.forget(&self.filters);
@@ -157,49 +191,53 @@ impl Registry {
         if message.once.as_ref().is_some_and(|once| self.seen.lock().is_repeated(once)) {
             return 1;
         }
-        let own = {
-            let sessions = self.sessions.lock();
-            let publisher = message.publisher.as_ref().and_then(|client| sessions.clients.get(client));
-            publisher.map(|session| session.connection)
-        };
+        let retained = message.retained_index.map(|index| Retained { index, body: &message.body });
+        let decode = || message::decode(&message.body, message.qos, message.retain, message.expiry);
+        self.fan_out(name, message.publisher.as_deref(), retained, decode)
+    }
+
+    /// Does the same for a message that a client of this node has just published, and that is not retained.
+    pub(crate) fn deliver_at_once(&self, name: &Name, message: &Message, publisher: &str) -> u32 {
+        self.fan_out(name, Some(publisher), None, || Some(message::detached(message)))
+    }
+
+    /// Delivers the message that `copy` returns to the matching transient sessions, which share it, and returns their number.
+    fn fan_out(
+        &self,
+        name: &Name,
+        publisher: Option<&str>,
+        retained: Option<Retained<'_>>,
+        copy: impl FnOnce() -> Option<Message>,
+    ) -> u32 {
+        let own = publisher.and_then(|client| Some(self.sessions.lock().clients.get(client)?.connection));
         let matches = self.filters.matches(name, |connection| own == Some(connection));
         if matches.is_empty() {
             return 0;
         }
-        // Decoded once: the sessions share the payload, however long it waits for slow ones.
-        let mut decoded = message::decode(&message.body, message.qos, message.retain, message.expiry);
-        if let Some(decoded) = &mut decoded {
-            message::charge(decoded, &self.budget);
-        }
+        let mut variants = copy().map(|message| Variants::new(message, &self.budget));
         let mut matched = 0;
         for (connection, found) in matches {
-            let session = self.sessions.lock().connections.get(&connection).cloned();
-            if let Some(session) = session {
-                matched += 1;
-                if let Some(index) = message.retained_index {
-                    session.note_live_copy(name, index);
-                }
-                if let Some(decoded) = &decoded {
-                    self.deliver_to(&session, message, decoded.clone(), found);
-                }
+            let Some(session) = self.sessions.lock().connections.get(&connection).cloned() else { continue };
+            matched += 1;
+            if let Some(retained) = retained {
+                session.note_live_copy(name, retained.index);
+            }
+            if let Some(variants) = &mut variants {
+                let delivery = Box::new(Delivery::new(variants.for_match(&found), found.identifiers));
+                self.deliver_to(&session, delivery, retained);
             }
         }
         matched
     }
 
-    fn deliver_to(&self, session: &LocalSession, published: &Publication, message: Message, matched: Match) {
-        let qos = matched.qos.min(message.qos);
-        let retain = matched.retain_as_published && message.retain;
-        let delivery = Box::new(Delivery::new(Message { qos, retain, ..message }, matched.identifiers));
-        if qos > QoS::AtMostOnce {
+    fn deliver_to(&self, session: &LocalSession, delivery: Box<Delivery>, retained: Option<Retained<'_>>) {
+        if delivery.message.qos > QoS::AtMostOnce {
             return session.queue(delivery);
         }
-        let Some(index) = published.retained_index else { return self.send_qos0(session, delivery) };
+        let Some(Retained { index, body }) = retained else { return self.send_qos0(session, delivery) };
         // Locked until it is sent: a newer retained message is either noted before, or sent behind it.
         if let SessionState::Transient(transient) = &*session.state.lock() {
-            if transient.has_retained_after(index)
-                && self.retained.is_replaced(&published.topic, index, &published.body)
-            {
+            if transient.has_retained_after(index) && self.retained.is_replaced(&delivery.message.topic, index, body) {
                 self.observer.dropped_outdated();
             } else {
                 self.send_qos0(session, delivery);

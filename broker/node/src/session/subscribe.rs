@@ -8,6 +8,7 @@ use covey_codec::{MqttStr, QoS, ReasonCode};
 use covey_core::shard::{self, FILTERS_PER_OPERATION, Operation, Outcome, Publication, Subscribed, WantRetained};
 use covey_core::subscriptions::Options;
 use covey_core::topic::Filter;
+use covey_mqtt::budget::Budget;
 use covey_mqtt::session::{Delivery, Subscription};
 use futures::future::{BoxFuture, FutureExt as _, join_all};
 use tokio::sync::oneshot::{self, error::RecvError};
@@ -209,9 +210,9 @@ impl NodeSession {
                 match session.admit_retained(request, found) {
                     Admission::Send => {
                         let message = self.context.retained.refresh(found);
-                        let delivery = message.and_then(|message| retained_delivery(&message, &request.wanted));
-                        if let Some(mut delivery) = delivery {
-                            message::charge(&mut delivery.message, &self.context.budget);
+                        let delivery = message
+                            .and_then(|message| retained_delivery(&message, &request.wanted, &self.context.budget));
+                        if let Some(delivery) = delivery {
                             session.note_retained(found);
                             self.local.push(session, delivery);
                         }
@@ -236,9 +237,10 @@ impl NodeSession {
 }
 
 /// Returns the delivery of a retained message to a transient subscription; `None` if it cannot be decoded.
-fn retained_delivery(found: &Publication, wanted: &Subscription) -> Option<Box<Delivery>> {
+fn retained_delivery(found: &Publication, wanted: &Subscription, node: &Budget) -> Option<Box<Delivery>> {
     let qos = found.qos.min(wanted.qos);
-    let message = message::decode(&found.body, qos, true, found.expiry)?;
+    let mut message = message::decode(&found.body, qos, true, found.expiry)?;
+    message::charge(&mut message, node);
     Some(Box::new(Delivery::new(message, wanted.identifier.into_iter().collect())))
 }
 

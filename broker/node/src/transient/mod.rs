@@ -19,7 +19,7 @@ mod wire;
 
 pub(super) use filters::Filters;
 pub(super) use incoming::Incoming;
-pub(super) use outgoing::{PeerDialer, Stream};
+pub(super) use outgoing::{Outgoing, PeerDialer, Stream};
 pub(super) use peers::Peers;
 pub(super) use session::{Admission, Request, TransientSession};
 #[cfg(test)]

@@ -160,7 +160,7 @@ async fn clients_that_read_nothing_make_a_node_hold_no_more_than_twice_its_budge
             let subscriber = cluster.connect(0, &topic, expiry).await;
             subscriber.session.subscribe(vec![filter(&topic)]).await;
             publisher.session.publish(large(&topic, QoS::AtLeastOnce), None).await;
-            until("the subscriber has an event", || !subscriber.events.is_empty()).await;
+            until("the subscriber has an event", || subscriber.events.waiting() > 0).await;
             subscribers.push(subscriber);
         }
         let held = cluster.node(0).buffered_bytes();

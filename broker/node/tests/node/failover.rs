@@ -26,7 +26,7 @@ async fn messages_that_a_dead_leader_has_committed_and_not_delivered_arrive_once
     cluster.lead(SHARD, 2).await;
     until_queued(&cluster, COUNT).await;
     cluster.stop(2).await;
-    assert!(worker.events.is_empty(), "the first message uses up the Receive Maximum");
+    assert_eq!(worker.events.waiting(), 0, "the first message uses up the Receive Maximum");
     worker.session.acknowledge(packet);
     until("the shard has a new leader", || totals(&cluster).is_some()).await;
     // Before another publish, which could prompt the new leader to deliver.
@@ -63,7 +63,7 @@ async fn die_with_wills_left(cluster: &mut TestCluster) -> Option<()> {
     }
     let first = take(&mut durable).await;
     // The leader has to die while both timers run. Only another leader gets a will to node 1.
-    if began.elapsed() >= delay || !transient.events.is_empty() {
+    if began.elapsed() >= delay || transient.events.waiting() > 0 {
         return None;
     }
     assert_eq!(first, "prompt");

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use covey_codec::packet::{PayloadFormat, PublishProperties};
 use covey_codec::{PacketId, QoS, ReasonCode};
 use covey_mqtt::session::{ConnectRequest, Connected, Delivery, Ended, Message, Session, Sessions, Subscription};
@@ -43,6 +44,34 @@ async fn a_message_arrives_at_the_lower_qos_of_publish_and_subscription_3_8_4_8(
                 assert_eq!(taken.message.qos, published.min(granted), "{client}: {published:?} for {granted:?}");
             }
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transient_sessions_share_a_payload_and_get_their_own_qos_and_retain_flag() {
+    let cluster = TestCluster::formed(1).await;
+    let mut subscribers = Vec::new();
+    for (number, qos) in EVERY_QOS.into_iter().cycle().take(12).enumerate() {
+        let subscriber = cluster.connect(0, &format!("subscriber-{number}"), 0).await;
+        let wanted = Subscription { qos, retain_as_published: number % 2 == 0, ..filter("t") };
+        subscriber.session.subscribe(vec![wanted.clone()]).await;
+        subscribers.push((subscriber, wanted));
+    }
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    for retain in [false, true] {
+        let buffer = Bytes::from(vec![b'x'; 16 << 10]);
+        publish(&publisher.session, Message { retain, payload: buffer.slice(..5), ..message("t", "") }).await;
+        assert!(buffer.is_unique(), "the deliveries keep the buffer from which the message was read");
+        let mut payloads = Vec::new();
+        for (subscriber, wanted) in &mut subscribers {
+            let taken = take(subscriber).await.message;
+            assert_eq!(
+                (taken.qos, taken.retain),
+                (wanted.qos.min(QoS::AtLeastOnce), retain && wanted.retain_as_published)
+            );
+            payloads.push(taken.payload.clone());
+        }
+        assert!(payloads.iter().all(|payload| payload == "xxxxx" && payload.as_ptr() == payloads[0].as_ptr()));
     }
 }
 
@@ -148,11 +177,11 @@ async fn messages_and_wills_arrive_as_they_were_given_with_all_properties_3_3_2_
         subscriber.session.subscribe(vec![filter(client)]).await;
         let given = Message { properties: properties.clone(), ..message(client, "x") };
         publish(&publisher.session, given.clone()).await;
-        assert_eq!(take(&mut subscriber).await.message, given);
+        assert_eq!(*take(&mut subscriber).await.message, given);
         let with_will = ConnectRequest { will: Some(given.clone()), ..request("device", 0) };
         let device = cluster.sessions(0).connect(with_will).await.unwrap();
         device.session.end(Ended { drop_will: false, expiry: None });
-        assert_eq!(take(&mut subscriber).await.message, given);
+        assert_eq!(*take(&mut subscriber).await.message, given);
     }
 }
 

@@ -38,7 +38,7 @@ async fn a_subscription_gets_any_number_of_retained_messages() {
                 // The client does it at QoS 1, its connection at QoS 0.
                 subscriber.session.acknowledge(delivery.packet_id.unwrap());
             }
-            assert!(subscriber.events.try_recv().is_err());
+            assert!(subscriber.events.try_recv().is_none());
         }
     }
 }

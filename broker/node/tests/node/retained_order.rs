@@ -78,7 +78,7 @@ async fn next_copy(subscriber: &mut Client, round: u32) -> Message {
         let copy = delivery(subscriber).await;
         copy.packet_id.inspect(|packet| subscriber.session.acknowledge(*packet));
         if copy.subscription_identifiers == [round] {
-            return copy.message;
+            return std::sync::Arc::unwrap_or_clone(copy.message);
         }
     }
 }

@@ -45,10 +45,10 @@ async fn qos_0_waits_for_a_slow_client_as_long_as_a_queue_and_is_counted_above()
         assert_eq!(slow.session.publish(message, None).await, Published::Accepted);
     }
     for number in 0..QUEUE {
-        let Ok(Event::Deliver(delivery)) = slow.events.try_recv() else { panic!("{number} is not there") };
+        let Some(Event::Deliver(delivery)) = slow.events.try_recv() else { panic!("{number} is not there") };
         assert_eq!(delivery.message.payload, number.to_string().as_bytes());
     }
-    assert!(slow.events.try_recv().is_err());
+    assert!(slow.events.try_recv().is_none());
     assert_eq!(cluster.counts.slow.load(Ordering::Relaxed), 5);
 }
 
@@ -63,7 +63,7 @@ async fn large_qos_0_messages_for_a_slow_client_are_bounded_in_bytes() {
     }
     assert_eq!(cluster.counts.slow.load(Ordering::Relaxed), 2, "three fit into 1 MiB");
     // One that was sent makes room for the next one.
-    assert!(matches!(slow.events.try_recv(), Ok(Event::Deliver(_))));
+    assert!(matches!(slow.events.try_recv(), Some(Event::Deliver(_))));
     slow.session.publish(large, None).await;
     assert_eq!(cluster.counts.slow.load(Ordering::Relaxed), 2);
 }
@@ -94,7 +94,7 @@ async fn messages_of_all_kinds_arrive_once_and_in_the_order_in_which_they_were_s
                 assert_eq!(payload, number.to_string());
                 subscriber.session.acknowledge(packet);
             }
-            assert!(subscriber.events.try_recv().is_err());
+            assert!(subscriber.events.try_recv().is_none());
         }
     }
 }

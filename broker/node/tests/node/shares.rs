@@ -105,7 +105,7 @@ async fn two_members(cluster: &TestCluster, expiry: u64) -> [Connected<impl Sess
     let publisher = cluster.connect(0, "publisher", 0).await;
     first.session.subscribe(vec![filter(SHARE)]).await;
     publish(&publisher.session, 0..2).await;
-    until("both messages are delivered", || first.events.len() == 2).await;
+    until("both messages are delivered", || first.events.waiting() == 2).await;
     second.session.subscribe(vec![filter(SHARE)]).await;
     [first, second, publisher]
 }
@@ -249,7 +249,7 @@ async fn a_new_leader_gives_no_message_to_a_second_member() {
     }
     cluster.start(u32::try_from(leader).unwrap()).await;
     cluster.all_serve().await;
-    until("no message is left", || members.iter_mut().all(|member| member.events.try_recv().is_err())).await;
+    until("no message is left", || members.iter_mut().all(|member| member.events.try_recv().is_none())).await;
 }
 
 /// A client that does not wait for the SUBACK before it sends UNSUBSCRIBE.

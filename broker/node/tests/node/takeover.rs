@@ -1,11 +1,11 @@
 //! Connections on several nodes that compete for one client id.
 
 use covey_codec::{PacketId, QoS};
+use covey_mqtt::events::Receiver;
 use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::sync::mpsc::Receiver;
 
 use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take, undisturbed};
 use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until, within};
@@ -13,7 +13,7 @@ use crate::test_cluster::{TestCluster, filter, message, receive, request, text, 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
 
 /// Waits until a connection is closed, and returns why.
-async fn closed(events: &mut Receiver<Event>) -> Close {
+async fn closed(events: &mut Receiver) -> Close {
     loop {
         let event = within("the connection is closed", events.recv()).await;
         if let Event::Close(why) = event.expect("the events ended without a reason") {
@@ -107,7 +107,7 @@ async fn a_connection_that_is_taken_over_while_its_node_is_cut_off_cannot_change
     cluster.links().cut(1, 2);
     let mut new = cluster.admitted(0, "worker").await;
     assert_eq!(receive(&mut new).await, (first, packet));
-    assert!(old.events.is_empty(), "the old connection has not learnt of the takeover");
+    assert_eq!(old.events.waiting(), 0, "the old connection has not learnt of the takeover");
     let mut answers = FuturesUnordered::new();
     answers.push(old.session.publish(job("late"), PacketId::new(2)).map(|_| "PUBREC").boxed());
     answers.push(old.session.received(packet).map(|_| "PUBREL").boxed());

@@ -54,6 +54,8 @@ impl Observer for Counts {
 
     fn sent(&self, _packet: &Packet) {}
 
+    fn delivered(&self, _qos: QoS) {}
+
     fn bytes_received(&self, _bytes: usize) {}
 
     fn bytes_sent(&self, _bytes: usize) {}

@@ -1,5 +1,7 @@
 //! Deliveries to a client (4.3) and other events of the session.
 
+use std::sync::Arc;
+
 use covey_codec::packet::{Ack, Connect, PayloadFormat, Publish, PublishProperties};
 use covey_codec::{Packet, PacketId, QoS, ReasonCode};
 use tokio::time::sleep;
@@ -12,6 +14,7 @@ use crate::connection::{Closed, Limits};
 use crate::session::{Close, Delivery, Ended, Event, Message};
 
 /// Returns a message to `t` with a payload of this length.
+#[expect(clippy::unnecessary_box_returns, reason = "an event takes the box")]
 pub(super) fn delivery(qos: QoS, packet_id: Option<u16>, length: usize) -> Box<Delivery> {
     let properties = PublishProperties::default();
     let message = Message { topic: text("t"), payload: vec![1; length].into(), qos, retain: false, properties };
@@ -21,7 +24,7 @@ pub(super) fn delivery(qos: QoS, packet_id: Option<u16>, length: usize) -> Box<D
 /// Returns a delivery at QoS 0 with this many bytes of payload.
 pub(super) fn to_topic(topic: &str, length: usize) -> Event {
     let mut told = delivery(QoS::AtMostOnce, None, length);
-    told.message.topic = text(topic);
+    Arc::make_mut(&mut told.message).topic = text(topic);
     Event::Deliver(told)
 }
 
@@ -32,7 +35,7 @@ async fn a_message_arrives_with_the_id_and_flags_that_the_session_gave() {
         let mut client = bench.connect(version).await;
         let mut told = delivery(QoS::AtLeastOnce, Some(49_151), 3);
         told.dup = true;
-        told.message.retain = true;
+        Arc::make_mut(&mut told.message).retain = true;
         told.subscription_identifiers = vec![7, 268_435_455];
         bench.fake.tell(Event::Deliver(told)).await;
         let expected = Publish {
@@ -65,7 +68,7 @@ async fn the_properties_of_a_message_reach_the_client_unchanged_and_in_order_3_3
         let bench = Bench::new();
         let mut client = bench.connect(version).await;
         let mut told = delivery(QoS::AtMostOnce, None, 1);
-        told.message.properties = properties.clone();
+        Arc::make_mut(&mut told.message).properties = properties.clone();
         bench.fake.tell(Event::Deliver(told)).await;
         let Packet::Publish(arrived) = client.recv().await else { panic!("no message") };
         assert_eq!(arrived.properties, expected);
@@ -96,7 +99,7 @@ async fn time_that_a_message_waits_for_its_client_counts_towards_its_expiry_3_3_
     request.properties.receive_maximum = Some(1);
     let mut client = bench.connect_with(request).await;
     for (packet, expiry, dup) in [(1, 3, false), (2, 3, false), (3, 10, false), (4, 3, true)] {
-        let mut message = delivery(QoS::AtLeastOnce, None, 0).message;
+        let mut message = Arc::unwrap_or_clone(delivery(QoS::AtLeastOnce, None, 0).message);
         message.properties.message_expiry_interval = Some(expiry);
         let told = Delivery { packet_id: Some(id(packet)), dup, ..Delivery::new(message, Vec::new()) };
         bench.fake.tell(Event::Deliver(Box::new(told))).await;
@@ -235,7 +238,7 @@ async fn a_filter_that_is_allowed_in_part_is_granted_and_what_is_denied_withheld
         }
         bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(1), 0))).await;
         let mut allowed = delivery(QoS::AtMostOnce, None, 0);
-        allowed.message.topic = text("u");
+        Arc::make_mut(&mut allowed.message).topic = text("u");
         bench.fake.tell(Event::Deliver(allowed)).await;
         assert!(matches!(client.recv().await, Packet::Publish(publish) if publish.topic == text("u")));
         assert!(bench.counts.has(Count::NotAllowed(QoS::AtLeastOnce)));
@@ -337,7 +340,7 @@ async fn a_qos_2_delivery_that_cannot_be_repeated_is_released_4_3_3_10() {
     for (packet, topic, length) in [(1, "t", 0), (2, "u", 5000)] {
         let mut told = delivery(QoS::ExactlyOnce, Some(packet), length);
         told.dup = true;
-        told.message.topic = text(topic);
+        Arc::make_mut(&mut told.message).topic = text(topic);
         bench.fake.tell(Event::Deliver(told)).await;
         client.expect_ack(Packet::PubRel, packet, ReasonCode::Success).await;
         assert_eq!(bench.fake.calls().last(), Some(&Call::Received(id(packet))));

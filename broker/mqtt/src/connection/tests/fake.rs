@@ -11,11 +11,12 @@ use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use covey_contract::access::{CertificateName, OnDenial, Quotas};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use crate::budget::{Backlog, Budget};
 use crate::connection::{AuthRequest, AuthStep, Denial, Denied, Guard, Principal};
+use crate::events;
 use crate::session::{ConnectRequest, Connected, Ended, Event, Message, Published, Session, Sessions, Subscription};
 
 /// A call of a connection to its session.
@@ -57,7 +58,7 @@ pub(super) struct State {
     /// Whether packet ids of PUBREC and PUBREL are in use.
     pub(super) known: bool,
     /// Event channels, one per session, the newest last.
-    events: Vec<mpsc::Sender<Event>>,
+    events: Vec<events::Sender>,
 }
 
 #[derive(Debug)]
@@ -122,16 +123,17 @@ impl Fake {
         self.state.lock().held[number].take().unwrap().send(()).unwrap();
     }
 
+    /// Sends an event to the newest connection, and lets it run while many wait.
     pub(super) async fn tell(&self, event: Event) {
-        let events = self.state.lock().events.last().cloned().unwrap();
-        events.send(event).await.unwrap();
+        assert!(self.state.lock().events.last().unwrap().offer(event, usize::MAX));
+        if self.waiting_events() > 16 {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Returns the number of events that the connection has not received.
     pub(super) fn waiting_events(&self) -> usize {
-        let state = self.state.lock();
-        let events = state.events.last().unwrap();
-        events.max_capacity() - events.capacity()
+        self.state.lock().events.last().unwrap().waiting()
     }
 
     pub(super) fn drop_events(&self) {
@@ -178,7 +180,7 @@ impl Sessions for Node {
         if let Some(code) = state.refuse {
             return Err(code);
         }
-        let (events, receiver) = mpsc::channel(16);
+        let (events, receiver) = events::channel();
         state.events.push(events);
         let session = FakeSession(Arc::clone(&self.0));
         let (session_present, missed, filters) = (state.present, state.missed, state.filters.clone());

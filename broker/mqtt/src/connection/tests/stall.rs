@@ -90,7 +90,7 @@ async fn deliveries_whose_checks_take_long_leave_time_for_others() {
     let _client = bench.connect_with(Connect { clean_start: false, ..connect(V5) }).await;
     for _ in 0..16 {
         let mut slow = delivery(QoS::AtMostOnce, None, 1);
-        slow.message.topic = text("slow");
+        Arc::make_mut(&mut slow.message).topic = text("slow");
         bench.fake.tell(Event::Deliver(slow)).await;
     }
     while bench.fake.waiting_events() == 16 {
@@ -202,5 +202,5 @@ async fn the_task_of_a_connection_is_small() {
     let (_near, far) = tokio::io::duplex(64);
     let size = size_of_val(&serve(far, bench.arrival(), Arc::clone(&bench.context)));
     let open = size_of::<crate::connection::open::Connection<super::Node, super::Rules>>();
-    assert!(size + open <= 2048, "{size} and {open} bytes");
+    assert!(size + open <= 1792, "{size} and {open} bytes");
 }

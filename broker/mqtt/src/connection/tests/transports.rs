@@ -43,7 +43,7 @@ enum Fault {
 /// A kind of listener, and a client for it.
 struct Port {
     name: &'static str,
-    transport: Transport,
+    transport: Arc<Transport>,
     tls: TlsConnector,
 }
 
@@ -66,7 +66,7 @@ impl Port {
             web_socket: name.starts_with("ws").then(WebSocket::default),
             ..Transport::default()
         };
-        Self { name, transport, tls: Arc::new(client).into() }
+        Self { name, transport: Arc::new(transport), tls: Arc::new(client).into() }
     }
 
     fn with_handshakes() -> [Self; 3] {
@@ -95,8 +95,10 @@ impl Port {
     async fn serve(&self, packets: &[u8], fault: Fault) -> Served {
         let (bench, (client, near), (far, server)) = (Bench::new(), duplex(ROOM), duplex(ROOM));
         let talking = Box::pin(timeout(30 * SECOND, self.talk(client, packets)));
-        let serving =
-            Box::pin(timeout(60 * SECOND, self.transport.serve(server, bench.arrival(), bench.context.clone())));
+        let serving = Box::pin(timeout(
+            60 * SECOND,
+            self.transport.clone().serve(server, bench.arrival(), bench.context.clone()),
+        ));
         let (_, bytes, ended) = tokio::join!(talking, relay(near, far, fault), serving);
         let counts = bench.counts.all();
         let case = format!("{} {fault:?} {packets:02x?}: {counts:?}", self.name);
@@ -224,7 +226,7 @@ async fn a_probe_that_sends_nothing_is_no_violation_of_a_protocol() {
 async fn the_answer_to_a_close_frame_waits_until_the_disconnect_before_it_is_committed() {
     let (bench, (client, server)) = (Bench::new(), duplex(ROOM));
     let (port, arrival, context) = (Port::new("ws"), bench.arrival(), bench.context.clone());
-    tokio::spawn(async move { port.transport.serve(server, arrival, context).await });
+    tokio::spawn(port.transport.serve(server, arrival, context));
     let (mut frames, _) = client_async(request(), client).await.unwrap();
     let frame = |packet| {
         let mut bytes = BytesMut::new();
