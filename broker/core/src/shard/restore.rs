@@ -242,7 +242,7 @@ impl ShardState {
     }
 
     fn session_mut(&mut self, id: u64, kind: u8) -> Result<&mut Session, Unreadable> {
-        self.sessions.get_mut(&id).ok_or_else(|| Unreadable { kind: char::from(kind) })
+        self.sessions.get_mut(&id).map(Box::as_mut).ok_or_else(|| Unreadable { kind: char::from(kind) })
     }
 }
 

@@ -76,8 +76,8 @@ pub enum Effect {
 pub struct ShardState {
     /// Shard time and last numbers.
     pub(super) header: Header,
-    /// All sessions, transient ones included.
-    pub(super) sessions: BTreeMap<SessionId, Session>,
+    /// All sessions, transient ones included. Boxed, since half of the slots of the tree are unused.
+    pub(super) sessions: BTreeMap<SessionId, Box<Session>>,
     /// Numbers of the sessions, by client id.
     pub(super) clients: HashMap<Box<str>, SessionId>,
     /// Number of durable sessions, by user name.
@@ -275,7 +275,7 @@ impl ShardState {
         self.will_bytes += profile.will.as_ref().map_or(0, Will::bytes);
         self.session_bytes += profile.session_bytes();
         self.clients.insert(profile.client.clone(), id);
-        self.sessions.insert(id, session);
+        self.sessions.insert(id, Box::new(session));
     }
 
     /// Removes a session with its rows; a will that is left is queued, since the session's end makes it due (MQTT 5,
@@ -418,7 +418,7 @@ impl ShardState {
         let now = self.header.time;
         let Some(id) = self.clients.get(client).copied() else { return Outcome::Known(false) };
         let due = |session: &Session| session.profile.owner == owner && session.is_expired(now);
-        let expired = self.sessions.get(&id).is_some_and(due);
+        let expired = self.session(id).is_some_and(due);
         if expired {
             self.remove_session(id, rows);
         }

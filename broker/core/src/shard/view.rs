@@ -33,7 +33,7 @@ impl ShardState {
 
     /// Returns the session with that number.
     pub fn session(&self, id: SessionId) -> Option<&Session> {
-        self.sessions.get(&id)
+        self.sessions.get(&id).map(Box::as_ref)
     }
 
     /// Returns the number and the state of the session with that client id.
@@ -44,7 +44,7 @@ impl ShardState {
 
     /// All sessions, transient ones included, in the order of their numbers.
     pub fn sessions(&self) -> impl Iterator<Item = (SessionId, &Session)> {
-        self.sessions.iter().map(|(id, session)| (*id, session))
+        self.sessions.iter().map(|(id, session)| (*id, &**session))
     }
 
     /// Returns the number of durable sessions of a user.
