@@ -306,9 +306,8 @@ pub fn is_settled(members: &[&Node]) -> bool {
     let reports = || members.iter().filter_map(|node| node.report.as_ref());
     let groups: BTreeSet<u32> = reports().flat_map(|report| &report.groups).map(|group| group.group).collect();
     // A node that was just elected, or that hands over and leaves, is known as the leader and may not report on the voters.
-    let led: usize = reports().map(|report| report.groups_led as usize).sum();
     reports().count() == members.len()
-        && led >= groups.len()
+        && groups_led(members.iter().copied()) >= groups.len() as u64
         && reports().all(|report| knows_leaders(report) && has_all_voters(report))
 }
 
@@ -341,8 +340,12 @@ pub fn can_spare(members: &[&Node], one: &Node) -> bool {
 /// Returns whether these nodes lead all `groups` of the cluster, each with a majority behind it. Their reports alone do not show a
 /// group that only other nodes hold.
 pub(super) fn lead_all<'a>(nodes: impl IntoIterator<Item = &'a Node>, groups: u32) -> bool {
-    let reports = nodes.into_iter().filter_map(|node| node.report.as_ref());
-    reports.map(|report| u64::from(report.groups_led)).sum::<u64>() == u64::from(groups)
+    groups_led(nodes) == u64::from(groups)
+}
+
+/// Returns the number of groups that these nodes report to lead.
+fn groups_led<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> u64 {
+    nodes.into_iter().filter_map(|node| node.report.as_ref()).map(|report| u64::from(report.groups_led)).sum()
 }
 
 /// Returns the number of groups whose leader no node knows. A node that is cut off from its peers knows no leader, so a

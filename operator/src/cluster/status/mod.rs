@@ -266,10 +266,11 @@ fn drafts(observed: &Observed<'_>, ready: usize, quorum: &Quorum) -> Vec<Draft> 
         }
     };
     // HAProxy is not ready while no broker is. The conditions then name the problem of the brokers.
-    let closed = without_entrance(observed).filter(|_| ready > 0 && healthy);
+    let brokers_serve = ready > 0 && healthy;
+    let closed = without_entrance(observed).filter(|_| brokers_serve);
     let available = if let Some(message) = closed {
         Draft::new(condition::AVAILABLE, Some(false), reason::NOT_SERVING, message)
-    } else if ready > 0 && healthy {
+    } else if brokers_serve {
         Draft::new(condition::AVAILABLE, Some(true), reason::SERVING, format!("{ready} of {all} nodes serve clients"))
     } else if is_unknown {
         Draft::new(condition::AVAILABLE, None, quorum_reason, quorum_message.clone())
