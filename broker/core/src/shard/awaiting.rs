@@ -14,7 +14,7 @@ use super::session::SessionId;
 use super::state::ShardState;
 use crate::live_copies::LiveIndexes;
 use crate::subscriptions::Options;
-use crate::topic::{Name, SplitName};
+use crate::topic::SplitName;
 
 /// Most bytes of the live copies of a session, and of its positions.
 const SESSION_BYTES: usize = 1 << 20;
@@ -133,18 +133,18 @@ impl Awaiting {
     /// exceed `limit` bytes. With `skips_large`, as from format level 7 on, a copy that cannot stay is not noted.
     fn note_live_copy(
         &mut self,
-        name: &Name,
+        name: &SplitName<'_>,
         index: u64,
         limit: usize,
         skips_large: bool,
         mut changed: impl FnMut(&str),
     ) {
-        let (split, topic) = (SplitName::new(name), name.as_str());
+        let topic = name.as_str();
         for (filter, Awaited { live, .. }) in &mut self.filters {
             let others = self.bytes - self.position_bytes - live.bytes();
             // It would be copied and removed again, for each of thousands of filters.
             let is_too_large = skips_large && others + topic.len() > limit;
-            if !is_too_large && split.is_matched_by(filter.as_bytes()) && live.note(topic, index) {
+            if !is_too_large && name.is_matched_by(filter.as_bytes()) && live.note(topic, index) {
                 if others + live.bytes() > limit {
                     live.shrink_to(limit.saturating_sub(others) / 2);
                 }
@@ -180,7 +180,7 @@ impl ShardState {
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    pub(super) fn note_live_copy(&mut self, id: SessionId, name: &Name, index: u64) {
+    pub(super) fn note_live_copy(&mut self, id: SessionId, name: &SplitName<'_>, index: u64) {
         // Without a holder no retained messages are read for the session; what is read after the next claim is not
         // older than this message.
         let Some(session) = self.sessions.get(&id).filter(|session| session.profile.holder.is_some()) else { return };

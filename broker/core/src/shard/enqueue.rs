@@ -13,7 +13,7 @@ use super::session::{SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
 use crate::subscriptions::{self, Match};
-use crate::topic::Name;
+use crate::topic::{Name, SplitName};
 
 /// Bytes that a queued message is charged besides its body and topic.
 const SLOT_BYTES: usize = 64;
@@ -117,6 +117,7 @@ impl ShardState {
         // QoS 0 is not logged: those subscriptions are served by `qos0_matches`.
         matches.retain(|_, matched| matched.qos.min(message.qos) > QoS::AtMostOnce);
         if let Some(index) = message.retained_index {
+            let name = SplitName::new(&name);
             for id in matches.keys() {
                 self.note_live_copy(*id, &name, index);
             }

@@ -3,51 +3,59 @@
 //! The relations are exact, with filters as sets of names: `a.contains(b)` is true if and only if `a` matches every
 //! name that `b` matches; `a.intersects(b)` if and only if some name matches both.
 
+use std::cell::OnceCell;
+
 use covey_codec::MqttStr;
 use covey_codec::topic::{check_filter, split_shared};
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Name, levels};
+use super::{Error, Name, levels, strip_level};
 
 /// A topic filter without a share name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Filter(MqttStr);
 
-/// A name that is split into its levels, for matches with many filters. A level can have 65,535 bytes, and is searched only once.
+/// A name for matches with many filters. It can have 65,535 bytes or levels, and is split and checked once, on first use.
 #[derive(Debug)]
 pub struct SplitName<'a> {
     name: &'a Name,
-    levels: Vec<&'a [u8]>,
+    text: OnceCell<&'a str>,
+    levels: OnceCell<Vec<&'a [u8]>>,
 }
 
 impl<'a> SplitName<'a> {
-    /// Splits the name.
+    /// Wraps the name.
     pub fn new(name: &'a Name) -> Self {
-        Self { name, levels: name.levels().collect() }
+        Self { name, text: OnceCell::new(), levels: OnceCell::new() }
+    }
+
+    /// Returns the name as text.
+    pub fn as_str(&self) -> &'a str {
+        self.text.get_or_init(|| self.name.as_str())
     }
 
     /// Returns whether a filter matches the name. It takes the bytes of a [`Filter`], so that stored texts need no check.
     pub fn is_matched_by(&self, filter: &[u8]) -> bool {
-        matches_levels(filter, self.name.is_reserved(), self.levels.iter().copied())
+        let levels = self.levels.get_or_init(|| self.name.levels().collect());
+        matches_levels(filter, self.name.is_reserved(), levels.iter().copied())
     }
 }
 
 /// Returns whether a filter matches a name with these levels (section 4.7).
-fn matches_levels<'a>(filter: &[u8], is_reserved: bool, mut names: impl Iterator<Item = &'a [u8]>) -> bool {
+fn matches_levels<'a>(mut filter: &[u8], is_reserved: bool, mut names: impl Iterator<Item = &'a [u8]>) -> bool {
     if is_reserved && matches!(filter.first(), Some(b'+' | b'#')) {
         return false;
     }
-    for level in levels(filter) {
-        if level == b"#" {
-            return true;
-        }
-        match names.next() {
-            Some(name) if level == b"+" || level == name => {}
-            _ => return false,
-        }
+    while filter != b"#" {
+        let Some(after) = names.next().and_then(|name| filter.strip_prefix(b"+").or_else(|| strip_level(filter, name)))
+        else {
+            return false;
+        };
+        let Some((_slash, more)) = after.split_first() else { return names.next().is_none() };
+        filter = more;
     }
-    names.next().is_none()
+    true
 }
 
 impl Filter {
@@ -148,6 +156,7 @@ mod tests {
 
     use super::super::any::{LEVELS, any_filter};
     use super::*;
+    use crate::topic::any::fastest;
 
     fn filter(text: &str) -> Filter {
         text.parse().unwrap()
@@ -193,6 +202,16 @@ mod tests {
         assert!(!filter("a/+/#").contains(&filter("a/#")));
         assert!(!filter("#").contains(&filter("$SYS/#")));
         assert!(!filter("#").intersects(&filter("$SYS/#")));
+    }
+
+    #[test]
+    fn a_long_level_is_not_read_for_a_short_name() {
+        let time = |length: usize| {
+            let (filter, name) = (filter(&"y".repeat(length)), name("x"));
+            fastest(|| assert!((0..100).all(|_| !filter.matches(&name))))
+        };
+        let (short, long) = (time(1), time(65_000));
+        assert!(long < short * 20, "{long:?} against {short:?}");
     }
 
     #[test]

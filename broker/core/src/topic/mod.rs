@@ -182,6 +182,12 @@ fn split_level(topic: &[u8]) -> (&[u8], Option<&[u8]>) {
     (parts.next().unwrap_or_default(), parts.next())
 }
 
+/// Returns a topic without its first level, if that is `level`: nothing, or a slash and further levels. Reads no more of the topic than
+/// the length of `level` and one byte.
+fn strip_level<'a>(topic: &'a [u8], level: &[u8]) -> Option<&'a [u8]> {
+    topic.strip_prefix(level).filter(|rest| matches!(rest, [] | [b'/', ..]))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use covey_codec::{MqttStr, QoS};
-use covey_core::topic::Name;
+use covey_core::topic::SplitName;
 use covey_mqtt::budget::{Backlog, Room};
 use covey_mqtt::events;
 use covey_mqtt::session::{Close, Delivery, Event};
@@ -76,7 +76,7 @@ impl LocalSession {
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    pub(super) fn note_live_copy(&self, name: &Name, index: u64) {
+    pub(super) fn note_live_copy(&self, name: &SplitName<'_>, index: u64) {
         if let SessionState::Transient(session) = &mut *self.state.lock() {
             session.note_live_copy(name, index);
         }

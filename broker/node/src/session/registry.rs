@@ -7,7 +7,7 @@ use covey_codec::QoS;
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Match;
-use covey_core::topic::Name;
+use covey_core::topic::{Name, SplitName};
 use covey_mqtt::budget::Budget;
 use covey_mqtt::session::{Close, Delivery, Message};
 use covey_types::{ConnectionId, InboxSeq, OwnerEpoch};
@@ -48,6 +48,8 @@ struct Sessions {
 /// The retained message of which a message is the live copy.
 #[derive(Clone, Copy)]
 struct Retained<'a> {
+    /// Its topic.
+    name: &'a SplitName<'a>,
     /// Its retained index.
     index: u64,
     /// The encoded message.
@@ -191,7 +193,8 @@ impl Registry {
         if message.once.as_ref().is_some_and(|once| self.seen.lock().is_repeated(once)) {
             return 1;
         }
-        let retained = message.retained_index.map(|index| Retained { index, body: &message.body });
+        let split = SplitName::new(name);
+        let retained = message.retained_index.map(|index| Retained { name: &split, index, body: &message.body });
         let decode = || message::decode(&message.body, message.qos, message.retain, message.expiry);
         self.fan_out(name, message.publisher.as_deref(), retained, decode)
     }
@@ -220,7 +223,7 @@ impl Registry {
             let Some(session) = self.sessions.lock().connections.get(&connection).cloned() else { continue };
             matched += 1;
             if let Some(retained) = retained {
-                session.note_live_copy(name, retained.index);
+                session.note_live_copy(retained.name, retained.index);
             }
             if let Some(variants) = &mut variants {
                 let delivery = Box::new(Delivery::new(variants.for_match(&found), found.identifiers));
@@ -234,10 +237,10 @@ impl Registry {
         if delivery.message.qos > QoS::AtMostOnce {
             return session.queue(delivery);
         }
-        let Some(Retained { index, body }) = retained else { return self.send_qos0(session, delivery) };
+        let Some(Retained { name, index, body }) = retained else { return self.send_qos0(session, delivery) };
         // Locked until it is sent: a newer retained message is either noted before, or sent behind it.
         if let SessionState::Transient(transient) = &*session.state.lock() {
-            if transient.has_retained_after(index) && self.retained.is_replaced(&delivery.message.topic, index, body) {
+            if transient.has_retained_after(index) && self.retained.is_replaced(name.as_str(), index, body) {
                 self.observer.dropped_outdated();
             } else {
                 self.send_qos0(session, delivery);

@@ -11,7 +11,7 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use hashbrown::HashTable;
 
-use super::{Filter, Name, Patterns, split_level};
+use super::{Filter, Name, Patterns, split_level, strip_level};
 use crate::capacity::is_sparse;
 
 const ROOT: usize = 0;
@@ -378,12 +378,6 @@ fn split_common<'a>(label: &[u8], path: &'a [u8]) -> (usize, bool, Option<&'a [u
     }
     let common = label_rest.map_or(label.len(), |rest| label.len().saturating_sub(rest.len() + 1));
     (common, label_rest.is_some(), path_rest)
-}
-
-/// Returns the label without its first level, if that is `level`: nothing, or a slash and further levels. Reads no more of the label
-/// than the length of `level` and one byte.
-fn strip_level<'a>(label: &'a [u8], level: &[u8]) -> Option<&'a [u8]> {
-    label.strip_prefix(level).filter(|rest| matches!(rest, [] | [b'/', ..]))
 }
 
 /// Matches the levels of a label with the first levels of a name, and returns the others; `None` if they differ. Adds the

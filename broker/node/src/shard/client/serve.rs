@@ -24,6 +24,8 @@ const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 /// Most frames of the leader that are handled before other tasks have their turn.
 const FRAMES_PER_TURN: usize = 128;
+/// Time after which they have it too. Each frame of a large message is copied and checked.
+const TURN: Duration = Duration::from_millis(2);
 
 /// A search for the shard's leader.
 #[derive(Debug)]
@@ -106,10 +108,14 @@ impl ShardClient {
                 }
             };
             let Some(frames) = frames else { return };
-            let is_busy = frames.len() == FRAMES_PER_TURN;
+            let (is_busy, mut began) = (frames.len() == FRAMES_PER_TURN, Instant::now());
             for frame in frames {
                 if !self.on_frame(frame, epoch, &to, sink) {
                     return;
+                }
+                if began.elapsed() >= TURN {
+                    tokio::task::yield_now().await;
+                    began = Instant::now();
                 }
             }
             if is_busy {

@@ -101,3 +101,39 @@ async fn an_unreachable_shard_keeps_no_request_of_a_client_that_has_gone_but_its
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(kept(), (vec![1, 4], 0));
 }
+
+/// A leader that sends ten frames at once, each of which takes longer than a turn to handle. It counts those that are handled.
+struct CostlyFrames(mpsc::UnboundedSender<(ToShard, Option<Charge>)>, AtomicU64);
+
+impl ShardDialer for CostlyFrames {
+    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+        let frames = (0..10).map(|_| FromShard::Lost { client: "c".into(), owner: OwnerEpoch::FIRST });
+        let from = futures::stream::iter(frames).chain(futures::stream::pending()).boxed();
+        Box::pin(std::future::ready(Some(Link { to: LinkSender::Remote(self.0.clone()), from })))
+    }
+}
+
+impl DeliverySink for CostlyFrames {
+    fn on_shard(&self, _: FromShard) -> Option<Acknowledgement> {
+        std::thread::sleep(Duration::from_millis(3));
+        self.1.fetch_add(1, Ordering::Relaxed);
+        None
+    }
+
+    fn on_shared(&self, _: &SharedDelivery) -> Vec<InboxSeq> {
+        Vec::new()
+    }
+}
+
+#[tokio::test]
+async fn other_tasks_run_between_frames_that_take_long() {
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default());
+    client.reset(Some(NodeEpoch::FIRST));
+    let (to, _link) = mpsc::unbounded_channel();
+    let leader = Arc::new(CostlyFrames(to, AtomicU64::new(0)));
+    let mut running = std::pin::pin!(client.run(leader.clone(), leader.clone(), CancellationToken::new()));
+    for handled in 1..=10 {
+        assert!(futures::poll!(&mut running).is_pending());
+        assert_eq!(leader.1.load(Ordering::Relaxed), handled);
+    }
+}

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use covey_codec::{MqttStr, PacketId};
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Options;
-use covey_core::topic::{Filter, Name, SplitName};
+use covey_core::topic::{Filter, SplitName};
 use covey_mqtt::budget::Records;
 use covey_mqtt::session::{Delivery, Event, Subscription};
 use covey_types::ConnectionId;
@@ -291,12 +291,8 @@ impl TransientSession {
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    pub(crate) fn note_live_copy(&mut self, name: &Name, index: u64) {
-        if self.awaiting.is_empty() {
-            return;
-        }
-        let split = SplitName::new(name);
-        if self.awaiting.keys().any(|filter| split.is_matched_by(filter.as_bytes())) {
+    pub(crate) fn note_live_copy(&mut self, name: &SplitName<'_>, index: u64) {
+        if self.awaiting.keys().any(|filter| name.is_matched_by(filter.as_bytes())) {
             self.live.note(name.as_str(), index, self.last_request);
             self.charge_records();
         }

@@ -53,9 +53,9 @@ fn an_older_retained_copy_never_follows_a_newer_live_one() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "a/+");
     // Live copies of two publishers arrive in another order than the retained group stored them.
-    session.note_live_copy(&"a/b".parse().unwrap(), 9);
-    session.note_live_copy(&"a/b".parse().unwrap(), 7);
-    session.note_live_copy(&"b".parse().unwrap(), 9);
+    session.note_live_copy(&SplitName::new(&"a/b".parse().unwrap()), 9);
+    session.note_live_copy(&SplitName::new(&"a/b".parse().unwrap()), 7);
+    session.note_live_copy(&SplitName::new(&"b".parse().unwrap()), 9);
     let admit = |topic, index| session.admit_retained(&request, &retained(topic, index));
     assert_eq!([admit("a/b", 8), admit("a/b", 9)], [Admission::Outdated; 2]);
     assert_eq!([admit("a/b", 10), admit("a/c", 8)], [Admission::Send; 2]);
@@ -66,7 +66,7 @@ fn live_copies_are_bounded_in_bytes() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "#");
     let topic = |index: u64| format!("{index}{}", "x".repeat(60_000));
-    (1..=100).for_each(|index| session.note_live_copy(&topic(index).parse().unwrap(), index));
+    (1..=100).for_each(|index| session.note_live_copy(&SplitName::new(&topic(index).parse().unwrap()), index));
     let admit = |index| session.admit_retained(&request, &retained(&topic(index), index));
     assert_eq!([admit(50), admit(100)], [Admission::Send, Admission::Outdated]);
 }
@@ -85,7 +85,7 @@ fn each_subscribe_gets_its_copies() {
 fn a_repeated_subscribe_gets_what_came_live_before_it() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, first) = subscribed(&filters, "a");
-    session.note_live_copy(&"a".parse().unwrap(), 8);
+    session.note_live_copy(&SplitName::new(&"a".parse().unwrap()), 8);
     let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
     let admit = |request| session.admit_retained(request, &retained("a", 8));
     assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
@@ -187,8 +187,9 @@ fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
 fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
     let (filters, backlog) = (Filters::new(u64::MAX), Backlog::new(Budget::new(0)));
     let (mut session, _, request) = subscribed_with(&filters, "#", &backlog);
-    (1..=10)
-        .for_each(|index| session.note_live_copy(&format!("{index}{}", "x".repeat(60_000)).parse().unwrap(), index));
+    (1..=10).for_each(|index| {
+        session.note_live_copy(&SplitName::new(&format!("{index}{}", "x".repeat(60_000)).parse().unwrap()), index);
+    });
     assert!(backlog.node().used() > 590_000, "{}", backlog.node().used());
     session.end_request(&request);
     assert_eq!(backlog.node().used(), 0);
