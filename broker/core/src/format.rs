@@ -87,6 +87,7 @@ fn meta_entries(samples: &mut Samples) {
     samples.add("meta.Command.Resize", &Command::Resize { nodes: 1017 });
     samples.add("meta.Command.Leave", &Command::Leave { node: OTHER });
     samples.add("meta.Command.Recover", &Command::Recover { survivor: OTHER });
+    samples.add("meta.Command.SkipEpochs", &Command::SkipEpochs);
     samples.add("meta.Answer.Done", &Answer::Done);
     samples.add("meta.Answer.Epoch", &Answer::Epoch(NodeEpoch::new(1009)));
     samples.add("meta.Answer.Refused", &Answer::Refused);

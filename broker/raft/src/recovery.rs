@@ -23,7 +23,7 @@ use super::types::Member;
 /// the last leader of each shard, and refuses the routes of a leader with a lower one.
 const SKIPPED_TERMS: u64 = 1 << 16;
 
-/// Writes into the log that `node` is the only voter of these groups, in one unit. `commands` follow in their groups. Called
+/// Writes into the log that `node` is the only voter of these groups, in one unit. The commands of each group follow. Called
 /// before [`RaftGroups::start`](super::RaftGroups::start); a repetition is harmless.
 ///
 /// # Errors
@@ -32,12 +32,11 @@ pub fn take_over<'a>(
     log: &'a Log,
     node: NodeId,
     member: Member,
-    groups: &'a [GroupId],
-    commands: &'a BTreeMap<GroupId, Bytes>,
+    groups: &'a BTreeMap<GroupId, Vec<Bytes>>,
 ) -> BoxFuture<'a, io::Result<()>> {
     Box::pin(async move {
         let mut records = Vec::new();
-        for group in groups {
+        for (group, commands) in groups {
             let mut store = LogStore::new(log.clone(), *group);
             let Some(last) = store.get_log_state().await?.last_log_id else {
                 return Err(io::Error::other(format!("this disk has no replica of group {group}")));
@@ -46,8 +45,8 @@ pub fn take_over<'a>(
             let term = last.leader_id.term.max(voted).saturating_add(SKIPPED_TERMS);
             let voters =
                 Membership::new(vec![[node].into()], BTreeMap::from([(node, member)])).map_err(io::Error::other)?;
-            let command = commands.get(group).map(|command| EntryPayload::Normal(Command(command.clone())));
-            let payloads = [EntryPayload::Membership(voters)].into_iter().chain(command);
+            let commands = commands.iter().map(|command| EntryPayload::Normal(Command(command.clone())));
+            let payloads = [EntryPayload::Membership(voters)].into_iter().chain(commands);
             let first_index = last.index.saturating_add(1);
             let entries = (first_index..).zip(payloads).map(|(index, payload)| {
                 let log_id = LogId::new(LeaderId { term, node_id: node }, index);

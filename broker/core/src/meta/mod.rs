@@ -72,6 +72,11 @@ pub enum Command {
     /// Written into the log of the survivor when a person decides so, before its groups start. Answer: [`Answer::Done`];
     /// [`Answer::Refused`] if the survivor is not a member.
     Recover { survivor: NodeId },
+    /// Continues with epochs above all that were ever given out. A shard may have ended one that this replica has missed, and would
+    /// refuse the node that gets it again.
+    ///
+    /// Written by a recovery, whatever the format level. Answer: [`Answer::Done`].
+    SkipEpochs,
 }
 
 /// Result of a [`Command`].
@@ -183,6 +188,7 @@ impl MetaState {
             Command::Resize { nodes } => self.resize(nodes, rows),
             Command::Leave { node } => self.leave(node, rows),
             Command::Recover { survivor } => self.recover(survivor, rows),
+            Command::SkipEpochs => self.skip_epochs(rows),
         }
     }
 
@@ -332,6 +338,13 @@ impl MetaState {
         for node in others {
             self.remove(node, rows);
         }
+        Answer::Done
+    }
+
+    fn skip_epochs(&mut self, rows: &mut dyn Rows) -> Answer {
+        let last = self.header.last_epoch.map_or(0, NodeEpoch::get);
+        self.header.last_epoch = Some(NodeEpoch::new(last + crate::SKIPPED_EPOCHS));
+        self.write_header(rows);
         Answer::Done
     }
 

@@ -88,4 +88,9 @@ fn a_survivor_is_the_only_member_and_others_join_under_the_free_ordinals() {
     assert_eq!(state.member(nodes[0]).unwrap().open_epoch(), None, "its sessions are offline");
     assert!(state.has_left(nodes[0]), "a lost disk that comes back is emptied");
     assert_eq!(state.apply(5, Command::Join { node: NodeId::new(20), ordinal: FIRST }, &mut rows), Answer::Done);
+
+    state.apply(6, Command::SkipEpochs, &mut rows);
+    let mut back = MetaState::restore(rows.clone()).unwrap();
+    let up = back.apply(7, Command::NodeUp { node: nodes[2], incarnation: 1, former: None }, &mut rows);
+    assert_eq!(up, Answer::Epoch(NodeEpoch::new((1 << 32) + (1 << 13) + 2)));
 }

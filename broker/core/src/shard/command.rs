@@ -152,7 +152,7 @@ pub enum Operation {
     /// Drops the exactly-once keys that were unused for the longest time, until those of wills and those of QoS 2 publishers
     /// are each charged at most `keep_bytes`.
     ///
-    /// Proposed by the leader when there are too many, and written by a recovery. Outcome: [`Outcome::Done`].
+    /// Proposed by the leader when there are too many. Earlier versions wrote it in a recovery. Outcome: [`Outcome::Done`].
     ForgetKeys { keep_bytes: u64 },
     /// From this entry on the shard follows the rules of a format level. A lower level changes nothing.
     ///
@@ -175,6 +175,10 @@ pub enum Operation {
     ///
     /// Proposed by the leader as the memory of its node fills and empties. Outcome: [`Outcome::Done`].
     LimitQueues(QueueLimits),
+    /// Continues the shard from a replica that may lack entries which clients and other groups have seen.
+    ///
+    /// Written by a recovery, whatever the format level. Outcome: [`Outcome::Done`].
+    Recover,
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.

@@ -340,4 +340,5 @@ fn bounded_entries(samples: &mut Samples) {
     ShardState::default().apply(Entry { time: 0, operations }, &mut rows);
     samples.row("row.u", &rows[&subscription_key(1, "a/#")]);
     samples.add("Operation.LimitQueues", &Operation::LimitQueues(super::QueueLimits { backlogs: 1105, all: 1106 }));
+    samples.add("Operation.Recover", &Operation::Recover);
 }

@@ -18,6 +18,7 @@ mod command;
 mod enqueue;
 mod keys;
 mod quota;
+mod recover;
 mod restore;
 mod session;
 mod share;

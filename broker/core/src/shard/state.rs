@@ -197,6 +197,7 @@ impl ShardState {
             }
             Operation::Withdraw { client, holder } => self.withdraw(client, holder, rows),
             Operation::Sweep => Outcome::Done,
+            Operation::Recover => self.recover(rows),
             Operation::LimitSubscriptions { bytes } => self.limit_subscriptions(bytes, rows),
             Operation::LimitQueues(limits) => self.limit_queues(limits, rows),
             Operation::HasSubscription { client, filter } => {
@@ -395,7 +396,7 @@ impl ShardState {
         Outcome::Unsubscribed(existed)
     }
 
-    fn node_down(&mut self, node: NodeId, epoch: NodeEpoch, rows: &mut dyn Rows) -> Outcome {
+    pub(super) fn node_down(&mut self, node: NodeId, epoch: NodeEpoch, rows: &mut dyn Rows) -> Outcome {
         let sender = self.senders.entry(node).or_default();
         if Some(epoch) <= sender.ended {
             return Outcome::Done;

@@ -55,8 +55,8 @@ impl ShardState {
             }
             Operation::DeliverRetained { messages, .. } => messages.len(),
             Operation::NodeDown { .. } => self.sessions.len() / LOOKS_PER_WORK,
-            // The number of keys that it removes is unknown, so it gets an entry of its own.
-            Operation::ForgetKeys { .. } => ENTRY_WORK,
+            // The number of keys that they remove is unknown, so they get an entry of their own.
+            Operation::ForgetKeys { .. } | Operation::Recover => ENTRY_WORK,
             // Both write all unreleased packet ids of the session again.
             Operation::BeginQos2 { client, .. } | Operation::Release { client, .. } => {
                 self.session_of(client).map_or(0, |(_, session)| session.receiving.numbers.len() / IDS_PER_WORK)
@@ -87,10 +87,8 @@ impl ShardState {
                 && let Some(session) = self.sessions.get(id).filter(|session| session.profile.holder.is_some())
                 && !session.awaiting.is_empty()
             {
-                awaiting.insert(
-                    *id,
-                    session.awaiting.len() + (session.filter_bytes + session.awaiting.bytes()) / FILTER_BYTES_PER_WORK,
-                );
+                let bytes = session.filter_bytes + session.awaiting.bytes() + message.topic.len();
+                awaiting.insert(*id, session.awaiting.len() + bytes / FILTER_BYTES_PER_WORK);
             }
         });
         steps / STEPS_PER_WORK + matches + awaiting.values().sum::<usize>()

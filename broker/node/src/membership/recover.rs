@@ -22,16 +22,12 @@ use super::Identity;
 pub fn recover<'a>(config: &'a Config, identity: &'a Identity, log: &'a Log) -> BoxFuture<'a, io::Result<()>> {
     Box::pin(async move {
         let node = identity.node();
-        let mut commands = BTreeMap::from([
-            (GroupId::META, Command::Recover { survivor: node }.encode()),
-            (GroupId::RETAINED, retained::Entry { recovered: true, ..retained::Entry::default() }.encode()),
+        let mut groups = BTreeMap::from([
+            (GroupId::META, vec![Command::Recover { survivor: node }.encode(), Command::SkipEpochs.encode()]),
+            (GroupId::RETAINED, vec![retained::Entry { recovered: true, ..retained::Entry::default() }.encode()]),
         ]);
-        // A shard that has lost entries gives out the numbers of wills and QoS 2 publishes again. The others must not take these
-        // for repetitions.
-        let forget =
-            shard::Entry { time: 0, operations: vec![shard::Operation::ForgetKeys { keep_bytes: 0 }] }.encode();
-        commands.extend(ShardId::all(config.cluster.shards).map(|shard| (GroupId::shard(shard), forget.clone())));
-        let groups: Vec<GroupId> = commands.keys().copied().collect();
-        take_over(log, node, Member { ordinal: identity.ordinal() }, &groups, &commands).await
+        let entry = shard::Entry { time: 0, operations: vec![shard::Operation::Recover] }.encode();
+        groups.extend(ShardId::all(config.cluster.shards).map(|shard| (GroupId::shard(shard), vec![entry.clone()])));
+        take_over(log, node, Member { ordinal: identity.ordinal() }, &groups).await
     })
 }

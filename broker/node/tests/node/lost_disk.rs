@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use covey_contract::proto::JoinRequest;
 use covey_core::meta::Command;
+use covey_core::shard::{Entry, Operation};
 use covey_mqtt::session::{Ended, Published, Session};
 use covey_node::Obsolete;
 use covey_raft::{Member, take_over};
-use covey_types::{GroupId, NodeId, Ordinal, ShardId};
+use covey_types::{GroupId, NodeEpoch, NodeId, Ordinal, ShardId};
 use futures::future::join_all;
 
 use crate::client::Client;
@@ -318,15 +319,14 @@ async fn a_restored_node_that_gets_no_epoch_ends_and_serves_after_its_restart() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovered_shard_serves_although_meta_knows_a_leader_of_a_later_term() {
+async fn a_recovered_node_serves_although_other_groups_know_later_terms_and_epochs() {
     let mut cluster = TestCluster::formed(1).await;
     let node = cluster.node(0).id();
     cluster.stop(0).await;
     let fence = Command::FenceShard { shard: ShardId::new(0), order: 100 << 32 };
-    let commands = [(GroupId::META, fence.encode())].into();
-    take_over(&cluster.open_log(0), node, Member { ordinal: Ordinal::new(0) }, &[GroupId::META], &commands)
-        .await
-        .unwrap();
+    let down = Entry { time: 0, operations: vec![Operation::NodeDown { node, epoch: NodeEpoch::new(100) }] };
+    let commands = [(GroupId::META, vec![fence.encode()]), (GroupId::shard(ShardId::new(1)), vec![down.encode()])];
+    take_over(&cluster.open_log(0), node, Member { ordinal: Ordinal::new(0) }, &commands.into()).await.unwrap();
     cluster.recover(0).await;
     for worker in 0..WORKERS {
         cluster.admitted(0, &format!("worker-{worker}")).await;

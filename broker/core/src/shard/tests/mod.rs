@@ -13,6 +13,7 @@ mod claims;
 mod cost;
 mod lifetime;
 mod memory;
+mod recover;
 mod share;
 
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -2,12 +2,12 @@
 
 use super::*;
 
-const SHARE: &str = "$share/workers/jobs/#";
+pub(super) const SHARE: &str = "$share/workers/jobs/#";
 /// Node of the transient members.
 const NODE: NodeId = NodeId::new(1);
 
 /// A SUBSCRIBE of a durable session, or of a transient one on node 1.
-fn join(client: &str, owner: u64, qos: QoS, transient: bool) -> Operation {
+pub(super) fn join(client: &str, owner: u64, qos: QoS, transient: bool) -> Operation {
     Operation::Join(Join {
         share: SHARE.into(),
         client: client.into(),
