@@ -149,6 +149,27 @@ async fn retained_messages_wait_for_a_slow_client_instead_of_filling_the_memory_
     assert_eq!(cluster.counts.missed.load(Ordering::Relaxed), 0);
 }
 
+/// The backlog leaves room for 192 messages: for the client's window of 100, and for a slice of 64.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_messages_that_a_fast_client_has_acknowledged_take_no_room_from_a_backlog() {
+    let cluster = node_with_retained_states(2500).await;
+    let ids: Vec<String> = clients_of(2, "client").take(2).collect();
+    let offline = cluster.connect(0, &ids[0], 600).await;
+    offline.session.subscribe(vec![filter("backlog")]).await;
+    offline.session.end(ENDED);
+    let publisher = cluster.admitted(0, "publisher").await;
+    for _ in 0..1600 {
+        assert_eq!(publisher.session.publish(message("backlog", "x"), None).await, Published::Accepted);
+    }
+    let mut fast = cluster.connect(0, &ids[1], 600).await;
+    fast.session.subscribe(vec![filter("state/#")]).await;
+    for _ in 0..2500 {
+        take(&mut fast).await;
+        let queues = MemoryUse::read(cluster.node(0), MemoryKind::Queues);
+        assert!(queues.used < queues.limit, "{queues:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_clients_that_subscribe_together_miss_no_retained_message() {
     let cluster = node_with_retained_states(200).await;
