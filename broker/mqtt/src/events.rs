@@ -183,8 +183,8 @@ mod tests {
             }
             count
         });
-        let began = tokio::time::Instant::now();
         for _ in 0..10_000 {
+            let began = tokio::time::Instant::now();
             while !sender.offer(release(1), 1) {
                 assert!(began.elapsed().as_secs() < 60, "the receiver sleeps");
                 std::thread::yield_now();

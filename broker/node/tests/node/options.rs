@@ -53,7 +53,7 @@ async fn transient_sessions_share_a_payload_and_get_their_own_qos_and_retain_fla
     let mut subscribers = Vec::new();
     for (number, qos) in EVERY_QOS.into_iter().cycle().take(12).enumerate() {
         let subscriber = cluster.connect(0, &format!("subscriber-{number}"), 0).await;
-        let wanted = Subscription { qos, retain_as_published: number % 2 == 0, ..filter("t") };
+        let wanted = Subscription { qos, retain_as_published: number % 2 == 0, retain_handling: 2, ..filter("t") };
         subscriber.session.subscribe(vec![wanted.clone()]).await;
         subscribers.push((subscriber, wanted));
     }

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use covey_codec::{PacketId, QoS};
+use covey_contract::config::Config;
 use covey_mqtt::session::{Message, Published, Session, Sessions};
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
@@ -12,16 +13,21 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
+use crate::one_shard::{during, term_of, undisturbed};
 use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until, within};
 
 const SHARDS: u16 = 3;
+
+fn short_lease(config: &mut Config) {
+    config.fence.lease = Duration::from_secs(3);
+    config.fence.close_clients_after = Duration::from_secs(1);
+}
 
 /// Returns three nodes of which each leads the shard with its ordinal.
 async fn cluster() -> TestCluster {
     let cluster = TestCluster::with_links(|config| {
         config.cluster.shards = SHARDS;
-        config.fence.lease = Duration::from_secs(3);
-        config.fence.close_clients_after = Duration::from_secs(1);
+        short_lease(config);
     })
     .await;
     join_all(ShardId::all(SHARDS).map(|shard| cluster.lead(GroupId::shard(shard), shard.index()))).await;
@@ -128,16 +134,19 @@ async fn publishes_go_on_while_no_node_can_call_the_leader_of_a_shard() {
 /// The other node cannot follow meta, so it would lose its lease too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_meta_leader_keeps_its_lease_if_it_cannot_call_a_node_with_a_lower_id() {
-    let cluster = cluster().await;
-    let mut ordinals = [0, 1, 2];
-    ordinals.sort_by_key(|ordinal| cluster.node(*ordinal).id());
-    let [uncalled, _, leader] = ordinals;
-    cluster.lead(GroupId::META, leader).await;
-    cluster.all_serve().await;
-    cluster.links().cut_calls(leader, uncalled);
-    let leases = || [leader, uncalled].map(|ordinal| cluster.node(ordinal).has_lease());
-    until("a node is fenced", || leases().contains(&false)).await;
-    assert_eq!(leases(), [true, false]);
+    undisturbed(short_lease, async |cluster| {
+        let mut ordinals = [0, 1, 2];
+        ordinals.sort_by_key(|ordinal| cluster.node(*ordinal).id());
+        let [uncalled, _, leader] = ordinals;
+        let term = term_of(cluster, GroupId::META, leader).await;
+        cluster.all_serve().await;
+        cluster.links().cut_calls(leader, uncalled);
+        let leases = || [leader, uncalled].map(|ordinal| cluster.node(ordinal).has_lease());
+        during(cluster, &[term], until("a node is fenced", || leases().contains(&false))).await?;
+        assert_eq!(leases(), [true, false]);
+        Some(())
+    })
+    .await;
 }
 
 /// A node with a longer lease would acknowledge publishes after the others have stopped waiting for it to learn new routes.

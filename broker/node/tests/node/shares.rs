@@ -146,7 +146,8 @@ async fn a_member_that_subscribes_again_before_it_has_acknowledged_takes_part_ag
     receive(&mut first).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// On one thread, so that the shard cannot answer during the one poll of the UNSUBSCRIBE.
+#[tokio::test]
 async fn a_transient_member_whose_connection_ends_before_its_unsuback_loses_its_messages() {
     let cluster = TestCluster::formed(1).await;
     let [first, mut second, _] = two_members(&cluster, 0).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::config::Config;
-use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Sessions};
+use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Sessions, Subscription};
 use futures::FutureExt as _;
 use tokio::time::timeout;
 
@@ -16,6 +16,11 @@ const STATE: &str = "device/state";
 
 fn state(payload: &str) -> Message {
     Message { retain: true, ..message(STATE, payload) }
+}
+
+/// Asks for no retained messages. They are read after the SUBACK, so one that is published then could arrive twice.
+fn live_state() -> Subscription {
+    Subscription { retain_handling: 2, ..filter(STATE) }
 }
 
 fn device() -> ConnectRequest {
@@ -34,7 +39,7 @@ async fn a_will_follows_the_retained_publishes_of_its_connection() {
     const COUNT: usize = 10;
     let cluster = one_shard::cluster(keep_clients).await;
     let mut watcher = cluster.admit(0, request("watcher", 600)).await;
-    subscribe(&watcher.session, filter(STATE)).await;
+    subscribe(&watcher.session, live_state()).await;
     let device = cluster.admit(1, device()).await;
     // Each of them needs a commit of its own.
     (0..COUNT).for_each(|number| drop(device.session.publish(state(&number.to_string()), None)));
@@ -49,7 +54,7 @@ async fn a_will_follows_the_retained_publishes_of_its_connection() {
 async fn a_will_reaches_a_distant_subscriber_before_the_next_connection_publishes() {
     let cluster = one_shard::cluster(keep_clients).await;
     let mut watcher = cluster.admit(1, request("watcher", 0)).await;
-    subscribe(&watcher.session, filter(STATE)).await;
+    subscribe(&watcher.session, live_state()).await;
     let _former = cluster.admit(0, device()).await;
     // Node 2 publishes the will.
     cluster.links().delay(2, 1, Duration::from_millis(150));
@@ -131,7 +136,7 @@ async fn the_expiry_of_a_disconnect_is_not_lost_to_the_next_claim() {
 /// Node 1 stores a message at node 0 after its lease has lapsed and the connection has ended.
 async fn store_without_a_lease(cluster: &mut TestCluster) -> Option<()> {
     let mut watcher = cluster.admit(0, request("watcher", 600)).await;
-    subscribe(&watcher.session, filter(STATE)).await;
+    subscribe(&watcher.session, live_state()).await;
     let device = cluster.admitted(1, "device").await;
     cluster.links().cut(1, 0);
     cluster.links().cut(1, 2);
@@ -167,7 +172,7 @@ async fn a_will_is_published_although_its_client_returns_right_after_the_delay()
     const DELAY: Duration = Duration::from_secs(1);
     let cluster = single_node().await;
     let mut watcher = cluster.admitted(0, "watcher").await;
-    subscribe(&watcher.session, filter(STATE)).await;
+    subscribe(&watcher.session, live_state()).await;
     let former = cluster.admit(0, ConnectRequest { will_delay: DELAY, ..device() }).await;
     disconnect(&former.session).await;
     tokio::time::sleep(DELAY + Duration::from_millis(10)).await;
@@ -180,7 +185,7 @@ async fn a_will_is_published_although_its_client_returns_right_after_the_delay()
 async fn a_retained_will_that_does_not_fit_deletes_the_message_that_it_would_replace() {
     let cluster = one_shard::cluster(|config| config.mqtt.max_retained_bytes = 10_000).await;
     let mut watcher = cluster.admit(0, request("watcher", 600)).await;
-    subscribe(&watcher.session, filter(STATE)).await;
+    subscribe(&watcher.session, live_state()).await;
     let will = "offline".repeat(2000);
     let device = cluster.admit(0, ConnectRequest { will: Some(state(&will)), ..device() }).await;
     publish(&device.session, state("online")).await;
