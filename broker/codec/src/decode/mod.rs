@@ -150,6 +150,11 @@ impl Decoder {
         announced(bytes).ok().flatten().map(|(size, _)| size)
     }
 
+    /// Like [`announced`](Self::announced), but `None` also if the packet is not a PUBLISH.
+    pub fn announced_publish(bytes: &[u8]) -> Option<usize> {
+        bytes.first().filter(|first| *first >> 4 == kind::PUBLISH).and_then(|_| Self::announced(bytes))
+    }
+
     fn next(&mut self, bytes: &mut BytesMut) -> Result<Option<Packet>, DecodeError> {
         let Some(&first) = bytes.first() else { return Ok(None) };
         self.check_first_byte(first)?;

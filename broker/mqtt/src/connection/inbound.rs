@@ -179,7 +179,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    fn on_disconnect(&mut self, disconnect: &Disconnect) -> Ending {
+    pub(super) fn on_disconnect(&mut self, disconnect: &Disconnect) -> Ending {
         let asked = disconnect.properties.session_expiry_interval;
         let expiry = asked.map(|seconds| Duration::from_secs(seconds.into()).min(self.context.limits().expiry_max));
         if self.expiry.is_zero() && asked.is_some_and(|seconds| seconds > 0) {

@@ -77,7 +77,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         self.memory.records.set(self.aliases.bytes() + self.filters.refused_bytes());
         let is_behind = self.is_behind();
         let node = self.memory.backlog.node();
-        if self.input.needs_room() && !node.is_exceeded() {
+        // A paused client is not behind, so it would keep the room for as long as its rates make it wait.
+        if self.input.needs_room() && !node.is_exceeded() && !self.is_paced() {
             self.input.reserve_packet();
             self.memory.looks_without_room = 0;
         }

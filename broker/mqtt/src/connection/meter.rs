@@ -9,24 +9,23 @@ use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::Duration;
 
 use covey_contract::config::Rates;
-use covey_contract::rate::{Bucket, Rate, network};
+use covey_contract::rate::{Rate, network};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::pace::rate;
+use super::shared_rate::{SharedRate, Unit};
 
 /// Most buckets of a meter that no connection holds. Further ones are forgotten, and begin full.
 const UNUSED_MAX: usize = 10_000;
-
-type SharedBucket = Arc<Mutex<Bucket>>;
 
 /// One rate, with a bucket for each key.
 #[derive(Debug)]
 struct Meter {
     rate: Rate,
+    unit: Unit,
     /// Buckets are found by a keyed hash, because a user name can have 64 KiB.
     hasher: RandomState,
     table: Mutex<Table>,
@@ -34,7 +33,7 @@ struct Meter {
 
 #[derive(Debug, Default)]
 struct Table {
-    buckets: HashMap<u64, SharedBucket>,
+    buckets: HashMap<u64, Arc<SharedRate>>,
     /// Buckets that were added since the last release.
     added: usize,
 }
@@ -43,9 +42,8 @@ impl Table {
     /// Drops the buckets that are full and not held, and other unused ones until there is room for as many again.
     fn release(&mut self, now: Instant) {
         let mut unused = 0..UNUSED_MAX / 2;
-        self.buckets.retain(|_, bucket| {
-            Arc::strong_count(bucket) > 1 || !bucket.lock().is_full(now) && unused.next().is_some()
-        });
+        self.buckets
+            .retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_full(now) && unused.next().is_some());
         self.buckets.shrink_to(2 * self.buckets.len());
         self.added = 0;
     }
@@ -53,11 +51,11 @@ impl Table {
 
 impl Meter {
     /// Returns `None` if the rate is not set.
-    fn new(per_second: Option<NonZeroU32>) -> Option<Arc<Self>> {
-        Some(Arc::new(Self { rate: rate(per_second?), hasher: RandomState::new(), table: Mutex::default() }))
+    fn new(per_second: Option<NonZeroU32>, unit: Unit) -> Option<Arc<Self>> {
+        Some(Arc::new(Self { rate: rate(per_second?), unit, hasher: RandomState::new(), table: Mutex::default() }))
     }
 
-    fn bucket(&self, key: impl Hash, now: Instant) -> SharedBucket {
+    fn bucket(&self, key: impl Hash, now: Instant) -> Arc<SharedRate> {
         let key = self.hasher.hash_one(key);
         let mut table = self.table.lock();
         if !table.buckets.contains_key(&key) {
@@ -66,19 +64,13 @@ impl Meter {
             }
             table.added += 1;
         }
-        table.buckets.entry(key).or_insert_with(|| Arc::new(Mutex::new(Bucket::full(self.rate, now)))).clone()
+        table.buckets.entry(key).or_insert_with(|| SharedRate::full(self.rate, self.unit, now)).clone()
     }
 
     /// Takes one from the bucket of the key. Returns false, and takes nothing, if it is empty.
     fn admits(&self, key: impl Hash) -> bool {
         let now = Instant::now();
-        let shared = self.bucket(key, now);
-        let mut bucket = shared.lock();
-        let has_one = bucket.wait(now).is_zero();
-        if has_one {
-            bucket.take(1, now);
-        }
-        has_one
+        self.bucket(key, now).try_take(0, now)
     }
 }
 
@@ -92,7 +84,11 @@ struct Scope {
 
 impl Scope {
     fn new(connections: Option<NonZeroU32>, publishes: Option<NonZeroU32>, bytes: Option<NonZeroU32>) -> Self {
-        Self { connections: Meter::new(connections), publishes: Meter::new(publishes), bytes: Meter::new(bytes) }
+        Self {
+            connections: Meter::new(connections, Unit::Packets),
+            publishes: Meter::new(publishes, Unit::Packets),
+            bytes: Meter::new(bytes, Unit::Bytes),
+        }
     }
 
     /// Returns these meters, with those of `others` where there is none.
@@ -109,9 +105,8 @@ impl Scope {
         self.connections.as_ref().is_none_or(|meter| meter.admits(key))
     }
 
-    fn add_to(&self, shared: &mut SharedBuckets, key: impl Hash, now: Instant) {
-        shared.publishes.extend(self.publishes.as_ref().map(|meter| meter.bucket(&key, now)));
-        shared.bytes.extend(self.bytes.as_ref().map(|meter| meter.bucket(&key, now)));
+    fn add_to(&self, shared: &mut Vec<Arc<SharedRate>>, key: impl Hash, now: Instant) {
+        shared.extend(self.publishes.iter().chain(&self.bytes).map(|meter| meter.bucket(&key, now)));
     }
 
     fn iter(&self) -> impl Iterator<Item = &Arc<Meter>> {
@@ -160,9 +155,9 @@ impl Meters {
         name.is_empty() || self.user.admits(name)
     }
 
-    /// Returns the buckets that the publishes of a client draw on.
-    pub(super) fn buckets(&self, user: &str, address: IpAddr, now: Instant) -> SharedBuckets {
-        let mut shared = SharedBuckets::default();
+    /// Returns the buckets that the publishes of a client draw on, the narrowest first.
+    pub(super) fn buckets(&self, user: &str, address: IpAddr, now: Instant) -> Vec<Arc<SharedRate>> {
+        let mut shared = Vec::new();
         if !user.is_empty() {
             self.user.add_to(&mut shared, user, now);
         }
@@ -192,38 +187,10 @@ impl Meters {
     }
 }
 
-/// The buckets that one connection shares with others.
-#[derive(Debug, Default)]
-pub(super) struct SharedBuckets {
-    publishes: Vec<SharedBucket>,
-    bytes: Vec<SharedBucket>,
-}
-
-impl SharedBuckets {
-    pub(super) fn is_empty(&self) -> bool {
-        self.publishes.is_empty() && self.bytes.is_empty()
-    }
-
-    /// Counts a PUBLISH of `size` bytes, and returns the time until another may follow.
-    pub(super) fn take(&self, size: usize, now: Instant) -> Duration {
-        let take = |shared: &SharedBucket, count| {
-            let mut bucket = shared.lock();
-            bucket.take(count, now);
-            bucket.wait(now)
-        };
-        let bytes = self.bytes.iter().map(|bucket| take(bucket, u32::try_from(size).unwrap_or(u32::MAX)));
-        self.publishes.iter().map(|bucket| take(bucket, 1)).chain(bytes).max().unwrap_or_default()
-    }
-
-    /// Returns the time until the client may publish.
-    pub(super) fn wait(&self, now: Instant) -> Duration {
-        self.publishes.iter().chain(&self.bytes).map(|bucket| bucket.lock().wait(now)).max().unwrap_or_default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
+    use std::time::Duration;
 
     use super::*;
 
@@ -237,7 +204,7 @@ mod tests {
         let now = Instant::now();
         let held = meters.buckets("", address(0), now);
         for number in 1..3 * UNUSED_MAX {
-            meters.buckets("", address(number), now).take(1, now);
+            assert!(meters.buckets("", address(number), now)[0].try_take(1, now));
             assert!(meters.count() <= UNUSED_MAX + 1);
         }
         meters.release();

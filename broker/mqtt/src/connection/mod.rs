@@ -45,7 +45,9 @@ mod packet_ids;
 mod quota;
 mod refusals;
 mod replies;
+mod rest;
 mod rules;
+mod shared_rate;
 mod slots;
 mod subscribe;
 #[cfg(test)]

@@ -44,7 +44,7 @@ use crate::session::{Event, Session, Sessions};
 
 /// Most packets that are handled in one turn. One read can bring thousands, which would delay all other tasks of the
 /// thread.
-const PACKETS_PER_TURN: usize = 64;
+pub(super) const PACKETS_PER_TURN: usize = 64;
 /// Time after which a turn handles no further packet. A packet of a few bytes can match thousands of filters.
 pub(super) const TURN: Duration = Duration::from_millis(1);
 /// Unanswered requests other than publishes above which a client is not read.
@@ -174,6 +174,8 @@ enum Wake {
     Reply(Reply),
     /// The access rules or the bans changed, or a listener refuses certificates that it has accepted.
     Rules,
+    /// A PUBLISH has passed the rates that the client shares with others.
+    Admitted,
     /// The drain asks this connection to end.
     Leave,
     /// A deadline may have passed.
@@ -239,30 +241,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
     }
 
-    /// Handles the packets that arrived before a write failed. A client may close right after its DISCONNECT, and its will
-    /// must be dropped nevertheless ([MQTT-3.14.4-3]). Stops at the client's bounds and rates.
-    ///
-    /// # Errors
-    /// Returns the ending that one of the packets causes.
-    async fn read_rest<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
-        let mut nothing = Output::new(self.version, None);
-        loop {
-            if !self.output.has_room() {
-                self.output.discard();
-            }
-            if !self.is_readable() {
-                return Ok(());
-            }
-            if !self.decode()? {
-                let Ok(Progress::Read(bytes)) = progress(io, &mut self.input, &mut nothing, true).await else {
-                    return Ok(());
-                };
-                self.context.observer.bytes_received(bytes);
-            }
-            yield_now().await;
-        }
-    }
-
     /// Ends the session and frees all that the connection holds, except its slot and what is left to send.
     fn end(mut self, mut ending: Ending) -> (Slot, Option<Goodbye>) {
         ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
@@ -315,6 +293,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 event = self.events.recv(), if self.output.has_room() => Ok(Wake::Event(event)),
                 reply = self.replies.next() => Ok(Wake::Reply(reply)),
                 revision = &mut rules => { rules.set(changed(revision)); Ok(Wake::Rules) }
+                () = Pace::admission(self.pace.as_deref_mut()) => Ok(Wake::Admitted),
                 () = &mut leave => Ok(Wake::Leave),
                 () = &mut timer => Ok(Wake::Timer),
             };
@@ -357,7 +336,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         match wake {
             Wake::Stream(Progress::Read(bytes)) => self.context.observer.bytes_received(bytes),
             // The next turn looks at the rules.
-            Wake::Stream(Progress::Written) | Wake::Timer | Wake::Rules => {}
+            Wake::Stream(Progress::Written) | Wake::Timer | Wake::Rules | Wake::Admitted => {}
             Wake::Stream(Progress::Ended) => return Err(Ending::silent(Closed::Lost, "stream ended")),
             Wake::Event(Some(event)) => return self.on_event(event),
             Wake::Event(None) => {
@@ -373,7 +352,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Handles buffered packets while the client may be read. Returns whether more may be left.
-    fn decode(&mut self) -> Result<bool, Ending> {
+    pub(super) fn decode(&mut self) -> Result<bool, Ending> {
         self.check_rights()?;
         if let Some(pace) = &mut self.pace {
             pace.resume();
@@ -400,13 +379,20 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if !self.checks.is_empty() || !self.is_readable() {
                 break;
             }
+            if let Some(pace) = &mut self.pace
+                && self.input.next_publish().is_some_and(|size| !pace.admits_publish(size))
+            {
+                self.keep_alive.touch(began);
+                break;
+            }
             let Some((packet, size)) = self.input.decode()? else { return Ok(false) };
             // The broker holds and stores the whole topic, so it counts in the bounds and rates.
-            let size = size + self.aliases.omitted_bytes(&packet);
+            let omitted = self.aliases.omitted_bytes(&packet);
+            let size = size + omitted;
             self.keep_alive.touch(began);
             self.context.observer.received(&packet);
             if let Some(pace) = &mut self.pace {
-                pace.count(&packet, size);
+                pace.count(&packet, size, omitted);
             }
             self.on_packet(packet, size, completed)?;
             if began.elapsed() >= TURN {
@@ -421,13 +407,13 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn is_readable(&self) -> bool {
         let requests = self.replies.held_requests();
         let has_room = requests.count < HELD_REQUESTS_MAX && requests.bytes <= self.context.limits.held_bytes_max;
-        let is_paused = self.holds_too_much() || self.paused_until().is_some() || self.waits_for_memory();
+        let is_paused = self.holds_too_much() || self.is_paced() || self.waits_for_memory();
         self.output.has_room() && has_room && !is_paused
     }
 
-    /// Returns the end of the pause of a client that sends too fast.
-    fn paused_until(&self) -> Option<Instant> {
-        self.pace.as_deref().and_then(Pace::paused_until)
+    /// Returns whether the client is paused because it sends too fast.
+    pub(super) fn is_paced(&self) -> bool {
+        self.pace.as_deref().is_some_and(Pace::is_paused)
     }
 
     /// Returns whether the client's unacknowledged publishes exceed their bounds. They are bounded in number as well as
@@ -454,7 +440,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let write = self.output.stalled().map(|since| since + limits.write_timeout);
         let stall = self.stalled.map(|since| since + limits.stall_timeout);
         let silence = self.keep_alive.deadline().filter(|_| self.is_readable());
-        let deadlines = [write, stall, silence, self.paused_until(), self.principal.ends(), self.memory.next_look()];
+        let pause = self.pace.as_deref().and_then(Pace::paused_until);
+        let deadlines = [write, stall, silence, pause, self.principal.ends(), self.memory.next_look()];
         deadlines.into_iter().flatten().min().unwrap_or_else(|| Instant::now() + NO_DEADLINE)
     }
 

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use covey_codec::MqttStr;
 use covey_contract::access::Quotas;
@@ -13,7 +12,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::guard::Principal;
-use super::pace::Buckets;
+use super::pace::rate;
+use super::shared_rate::{SharedRate, Unit};
 
 /// Accounts by user name. Only users of the access document have quotas, which bounds their number.
 #[derive(Default)]
@@ -24,7 +24,8 @@ struct Account {
     quotas: Quotas,
     /// Connections by client id. There are several while one takes over from another, which counts as one client.
     clients: HashMap<MqttStr, usize>,
-    buckets: Buckets,
+    /// Those of the quotas of publishes and bytes that are set.
+    rates: Vec<Arc<SharedRate>>,
 }
 
 /// Counts a connection until it is dropped.
@@ -60,13 +61,16 @@ impl Accounts {
         let mut accounts = self.0.lock();
         // Before the map grows.
         if accounts.len() == accounts.capacity() && !accounts.contains_key(user.name()) {
-            accounts.retain(|_, account| Arc::strong_count(account) > 1 || !account.lock().buckets.are_full(now));
+            let has_recovered = |account: &Account| account.rates.iter().all(|rate| rate.is_full(now));
+            accounts.retain(|_, account| Arc::strong_count(account) > 1 || !has_recovered(&account.lock()));
         }
         let shared = accounts.entry(user.name().into()).or_default();
         let mut account = shared.lock();
         if account.quotas != quotas {
             account.quotas = quotas;
-            account.buckets = Buckets::full(quotas.publishes_per_second, quotas.bytes_per_second, now);
+            let full = |(per_second, unit): (Option<_>, _)| Some(SharedRate::full(rate(per_second?), unit, now));
+            let limits = [(quotas.publishes_per_second, Unit::Packets), (quotas.bytes_per_second, Unit::Bytes)];
+            account.rates = limits.into_iter().filter_map(full).collect();
         }
         Some(shared.clone())
     }
@@ -79,14 +83,9 @@ impl Seat {
         Self { account: shared.clone(), client_id: client_id.clone() }
     }
 
-    /// Counts a PUBLISH of `size` bytes, and returns the time until the user may send another.
-    pub(super) fn take(&self, size: usize, now: Instant) -> Duration {
-        self.account.lock().buckets.take(true, size, now)
-    }
-
-    /// Returns the time until the user may publish.
-    pub(super) fn wait(&self, now: Instant) -> Duration {
-        self.account.lock().buckets.wait(now)
+    /// Returns the buckets of the user's present quotas.
+    pub(super) fn rates(&self) -> Vec<Arc<SharedRate>> {
+        self.account.lock().rates.clone()
     }
 }
 

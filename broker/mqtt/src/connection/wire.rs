@@ -107,6 +107,13 @@ impl Input {
         self.bytes.reserve((size + HEAP_READ).saturating_sub(self.bytes.len()));
     }
 
+    /// Returns the size in bytes of the next packet if it is a PUBLISH that is not too large, and all of it or [`STACK_READ`] is
+    /// buffered. A header alone would cost its sender nothing.
+    pub(super) fn next_publish(&self) -> Option<usize> {
+        let has_begun = |size: &usize| *size <= self.max_packet_size && self.bytes.len() >= STACK_READ.min(*size);
+        Decoder::announced_publish(&self.bytes).filter(has_begun)
+    }
+
     /// Returns the protocol version once CONNECT has been decoded that far.
     pub(super) fn version(&self) -> Option<ProtocolVersion> {
         self.decoder.version()

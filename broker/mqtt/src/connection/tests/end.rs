@@ -1,16 +1,18 @@
 //! How connections end: keep alive (3.1.2.10), DISCONNECT (3.14), errors (4.13) and drain.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use covey_codec::packet::{Auth, AuthProperties, Connect, Disconnect, DisconnectProperties, Publish};
 use covey_codec::{Packet, QoS, ReasonCode};
+use covey_contract::config::Rates;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, connect, publish, text};
 use super::counts::Count;
 use super::fake::Call;
-use super::{BOTH, Bench, SECOND, V5, V311, serve};
-use crate::connection::{Closed, Rejected};
+use super::{BOTH, Bench, SECOND, V5, V311, limits, serve};
+use crate::connection::{Closed, Limits, Rejected};
 use crate::session::Ended;
 
 const WILL_STAYS: Ended = Ended { drop_will: false, expiry: None };
@@ -158,6 +160,25 @@ async fn packets_that_arrived_before_a_write_failed_are_handled_3_14_4_3() {
     bench.all_over().await;
     assert_eq!(bench.fake.calls().iter().filter(|call| matches!(call, Call::Publish(..))).count(), 200);
     assert_eq!(bench.fake.ended(), [Ended { drop_will: true, expiry: None }]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_behind_publishes_that_are_not_taken_counts_after_a_write_has_failed_3_14_4_3() {
+    let slow = Rates { publishes_per_client: NonZeroU32::new(2), ..Rates::default() };
+    // The first client exceeds its rate, and the second one the bound of unacknowledged publishes.
+    for (version, qos, rates) in [(V5, QoS::AtMostOnce, slow), (V311, QoS::AtLeastOnce, Rates::default())] {
+        let bench = Bench::with(Limits { rates, ..limits() });
+        let mut client = bench.socket(version);
+        let publishes = (1..=200).map(|id| publish(qos, if qos == QoS::AtMostOnce { 0 } else { id }));
+        let publishes = publishes.map(Packet::Publish);
+        let first = Packet::Connect(Box::new(connect(version)));
+        let last = disconnect(ReasonCode::NORMAL_DISCONNECTION, None);
+        client.send_all(std::iter::once(first).chain(publishes).chain([last])).await;
+        drop(client);
+        bench.all_over().await;
+        assert!(bench.fake.calls().len() < 200, "{version:?}");
+        assert_eq!(bench.fake.ended(), [Ended { drop_will: true, expiry: None }], "{version:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

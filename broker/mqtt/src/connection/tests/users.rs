@@ -67,7 +67,7 @@ async fn clients_of_a_user_share_its_rates_and_gain_nothing_by_connecting_again(
             bench.all_over().await;
         }
         let published = bench.fake.calls().len() - bench.fake.ended().len();
-        assert_eq!((published, begin.elapsed().as_secs()), (30, 5), "20 may come at once");
+        assert_eq!((published, (begin.elapsed() + SECOND / 2).as_secs()), (30, 5), "20 may come at once");
     }
 }
 
