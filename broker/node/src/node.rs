@@ -104,7 +104,7 @@ impl Node {
         self.router.sessions.len()
     }
 
-    /// Returns the number of sessions on this node, by user name.
+    /// Returns the number of sessions on this node, by the name of their user in the access document. Other users are omitted.
     pub fn clients_by_user(&self) -> HashMap<String, u32> {
         self.router.sessions.by_user()
     }

@@ -56,7 +56,7 @@ pub struct StatusReply {
     /// Groups that this node leads.
     #[prost(uint32, tag = "19")]
     pub groups_led: u32,
-    /// Connected clients by user name; users without clients are omitted.
+    /// Connected clients by user name; users without clients, and those that are not in the access document, are omitted.
     #[prost(map = "string, uint32", tag = "20")]
     pub clients_by_user: ::std::collections::HashMap<
         ::prost::alloc::string::String,

@@ -30,6 +30,8 @@ use crate::session::{ConnectRequest, Message, Sessions};
 
 /// Longest client id in bytes; the standard requires at least 23 ([MQTT-3.1.3-5]).
 const CLIENT_ID_MAX: usize = 1024;
+/// Most bytes of the name of a user that is admitted. Each connection holds the name, and so does each replica of its session.
+const USER_NAME_MAX: usize = 1024;
 
 /// Reads CONNECT, admits the client and queues CONNACK.
 ///
@@ -282,7 +284,7 @@ async fn unless_drained<T>(
     }
 }
 
-/// Checks that an authenticated client does not flap, may publish its will, and is within the rate and the quotas of its user.
+/// Checks that an authenticated client has a name that is not too long, does not flap, may publish its will, and is within the rate and the quotas of its user.
 fn check_user<N, G: Guard>(
     connect: &Connect,
     user: &G::Principal,
@@ -290,6 +292,9 @@ fn check_user<N, G: Guard>(
     context: &Context<N, G>,
 ) -> Result<(Option<Box<WillHead>>, Option<Seat>), Refusal> {
     let refused = |code, detail: &str| Refusal::answered(code, connect.protocol_version, detail.to_owned());
+    if user.name().len() > USER_NAME_MAX {
+        return Err(refused(ReasonCode::BadUserNameOrPassword, "user name is longer than 1024 bytes"));
+    }
     if context.flapping.as_ref().is_some_and(|flapping| flapping.refuses(user.name(), client_id)) {
         return Err(refused(ReasonCode::Banned, "the client connects too often"));
     }

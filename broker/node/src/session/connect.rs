@@ -171,6 +171,7 @@ impl NodeSessions {
         let local = Arc::new(LocalSession {
             client: client.clone(),
             principal: request.principal.clone(),
+            is_in_document: request.access_revision.is_some(),
             owner: claimed.owner,
             epoch,
             connection,

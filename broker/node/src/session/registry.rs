@@ -150,10 +150,10 @@ impl Registry {
         self.sessions.lock().connections.values().filter(|session| !session.is_durable()).count()
     }
 
-    /// Returns the number of sessions per user name.
+    /// Returns the number of sessions per user of the access document. Other sources can have a user for each connection.
     pub(crate) fn by_user(&self) -> HashMap<String, u32> {
         let mut users = HashMap::new();
-        for session in self.sessions.lock().connections.values() {
+        for session in self.sessions.lock().connections.values().filter(|session| session.is_in_document) {
             *users.entry(session.principal.to_string()).or_default() += 1;
         }
         users

@@ -387,3 +387,12 @@ async fn a_node_without_a_majority_stops_serving_and_comes_back_by_itself() {
     cluster.start(1).await;
     cluster.all_serve().await;
 }
+
+/// The operator reads this table every few seconds, and takes no answer above 16 MiB.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_users_of_the_access_document_are_reported_with_their_clients() {
+    let cluster = TestCluster::formed(1).await;
+    let of_service = ConnectRequest { principal: "device".into(), access_revision: None, ..request("device", 0) };
+    let _clients = (cluster.admit(0, of_service).await, cluster.admitted(0, "worker").await);
+    assert_eq!(cluster.node(0).clients_by_user(), [("someone".to_owned(), 1)].into());
+}

@@ -279,6 +279,10 @@ impl Default for Rules {
 }
 
 impl Rules {
+    pub(super) fn add_user(&self, name: &str) {
+        self.users.lock().insert(name.to_owned(), b"secret".to_vec());
+    }
+
     pub(super) fn remove_user(&self, name: &str) {
         self.users.lock().remove(name);
         self.revision.send_modify(|revision| *revision += 1);

@@ -197,6 +197,17 @@ async fn a_client_id_beyond_1024_bytes_gets_0x85() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_user_name_beyond_1024_bytes_gets_0x86_although_its_source_admits_it() {
+    let bench = Bench::new();
+    let connect = |length: usize| {
+        bench.rules.add_user(&"x".repeat(length));
+        with_credentials(V5, &"x".repeat(length), b"secret")
+    };
+    expect_refusal(&bench, connect(1025), ReasonCode::BadUserNameOrPassword, Rejected::Auth).await;
+    bench.connect_with(connect(1024)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn session_expiry_is_bounded_completed_and_stated() {
     let five = |clean_start, client_id: &str, expiry| {
         let mut connect = Connect { clean_start, client_id: text(client_id), ..connect(V5) };
