@@ -25,6 +25,7 @@ mod share;
 mod slots;
 mod state;
 mod sweep;
+mod timers;
 mod view;
 mod work;
 

@@ -46,6 +46,7 @@ impl ShardState {
         let inline = self.write_subscriptions(dirty.subscriptions, rows);
         for id in dirty.profiles.union(&inline) {
             self.write_profile(*id, rows);
+            self.timers.update(*id, self.sessions.get(id).map(Box::as_ref));
         }
         for id in dirty.counters {
             if let Some((inbox, _)) = self.inbox_mut(id) {

@@ -180,10 +180,21 @@ impl Session {
         self.profile.will.as_ref().is_some_and(|will| self.is_offline_for(will.delay, now))
     }
 
+    /// Returns the shard time in milliseconds at which the session expires or its will is due; `None` while it is online.
+    pub(super) fn next_due(&self) -> Option<u64> {
+        let Profile { expiry, will, .. } = &self.profile;
+        self.time_after(will.as_ref().map_or(*expiry, |will| will.delay.min(*expiry)))
+    }
+
     /// Returns whether the session is offline and has been for at least `seconds` at shard time `now` (milliseconds).
     fn is_offline_for(&self, seconds: u32, now: u64) -> bool {
+        self.time_after(seconds).is_some_and(|time| now >= time)
+    }
+
+    /// Returns the shard time in milliseconds at which the session has been offline for `seconds`; `None` while it is online.
+    fn time_after(&self, seconds: u32) -> Option<u64> {
         let since = self.profile.offline_since.unwrap_or_default();
-        self.profile.holder.is_none() && now >= since.saturating_add(u64::from(seconds) * 1000)
+        self.profile.holder.is_none().then(|| since.saturating_add(u64::from(seconds) * 1000))
     }
 }
 

@@ -16,6 +16,7 @@ use super::keys::Keys;
 use super::quota::QueueLimits;
 use super::session::{Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
+use super::timers::Timers;
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{Options, QosCounts, route_bytes, subscription_bytes};
@@ -127,6 +128,8 @@ pub struct ShardState {
     pub(super) discarded_subscriptions: BTreeMap<SessionId, BTreeMap<Box<str>, Options>>,
     /// Sessions that are still held under an epoch that has ended.
     pub(super) abandoned: BTreeSet<SessionId>,
+    /// Offline sessions, by the time at which something is due.
+    pub(super) timers: Timers,
     /// Effects since the last `take_effects`.
     pub(super) effects: Vec<Effect>,
     /// What the current entry changed so far.
@@ -276,6 +279,7 @@ impl ShardState {
         self.will_bytes += profile.will.as_ref().map_or(0, Will::bytes);
         self.session_bytes += profile.session_bytes();
         self.clients.insert(profile.client.clone(), id);
+        self.timers.update(id, Some(&session));
         self.sessions.insert(id, Box::new(session));
     }
 
@@ -283,6 +287,7 @@ impl ShardState {
     /// section 3.1.3.2.2).
     pub(super) fn remove_session(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
+        self.timers.update(id, None);
         self.note_bytes -= session.awaiting.bytes();
         self.unreleased -= session.receiving.numbers.len();
         self.session_bytes -= session.profile.session_bytes();

@@ -438,6 +438,24 @@ fn view(state: &ShardState) -> String {
 }
 
 proptest! {
+    #[test]
+    fn the_timers_agree_with_a_pass_over_all_sessions(operations in prop::collection::vec(any_operation(), 1..60)) {
+        let mut shard = Shard::default();
+        for operation in operations {
+            shard.time += 1000;
+            shard.apply(operation);
+            for state in [&shard.state, &ShardState::restore(shard.rows.clone()).unwrap()] {
+                let offline: Vec<_> = state.sessions().filter(|(_, session)| session.profile.holder.is_none()).collect();
+                prop_assert!(state.offline_sessions().map(|(id, _)| id).eq(offline.iter().map(|(id, _)| *id)));
+                prop_assert_eq!(state.has_delayed_will(), offline.iter().any(|(_, session)| session.profile.will.is_some()));
+                for now in [0, 999, 1000, 3000, 1_000_000].map(|later| shard.time + later) {
+                    let due = offline.iter().filter(|(_, session)| session.is_expired(now) || session.is_will_due(now));
+                    prop_assert_eq!(state.due_sessions(now).collect::<BTreeSet<_>>(), due.map(|(id, _)| *id).collect());
+                }
+            }
+        }
+    }
+
     /// A restart between any two entries changes no outcome, no readable state and no row.
     #[test]
     fn a_restart_changes_nothing(operations in prop::collection::vec(any_operation(), 1..60), cut in 0_usize..60) {

@@ -66,7 +66,7 @@ impl Expiry {
         let mut turn = Turn { state, bodies, sent, now, budget: BUDGET };
         let is_memory_short = is_near_backlog_limit(state);
         let (earlier, later): (Vec<_>, Vec<_>) = state
-            .sessions()
+            .offline_sessions()
             .filter(|(_, session)| needs_room(session, is_memory_short))
             .partition(|(id, _)| *id <= self.last);
         let former = std::mem::take(&mut self.passes);
@@ -90,17 +90,11 @@ impl Expiry {
     }
 }
 
-/// Returns whether the index of all queues has nine tenths of the limit for backlogs. The shard's limit shrinks to what it
-/// holds as the node fills, so this becomes true also for a shard that holds little.
-fn is_near_backlog_limit(state: &ShardState) -> bool {
-    state.queue_limits().is_some_and(|limits| state.index_bytes() >= limits.backlogs / 10 * 9)
-}
-
-/// Returns whether the session is offline, and its inbox is half full, has refused a message or takes memory that is short.
+/// Returns whether the inbox of an offline session is half full, has refused a message or takes memory that is short.
 fn needs_room(session: &Session, is_memory_short: bool) -> bool {
     let (inbox, limits) = (&session.inbox, session.profile.limits);
     let is_half_full = inbox.len() >= limits.messages as usize / 2 || inbox.bytes() >= limits.bytes / 2;
-    session.profile.holder.is_none() && (is_half_full || inbox.has_missed() || (is_memory_short && !inbox.is_empty()))
+    is_half_full || inbox.has_missed() || (is_memory_short && !inbox.is_empty())
 }
 
 impl<R: ReadBody> Turn<'_, R> {

@@ -37,8 +37,7 @@ impl DueSessions {
         if self.is_running {
             return Vec::new();
         }
-        let due = state.sessions().filter(|(_, session)| session.is_expired(now) || session.is_will_due(now));
-        self.waiting = due.map(|(id, _)| id).collect::<Vec<_>>().into_iter();
+        self.waiting = state.due_sessions(now).collect::<Vec<_>>().into_iter();
         self.next_slice(state, now)
     }
 
@@ -73,11 +72,10 @@ fn push_slice(batch: &mut Batch, mut slice: Vec<Operation>) {
 /// would otherwise be late by all the time for which the shard was idle.
 fn is_time_due(state: &ShardState, now: u64) -> bool {
     let idle = now.saturating_sub(state.time());
-    let offline = || state.sessions().map(|(_, session)| &session.profile).filter(|profile| profile.holder.is_none());
     if idle >= EXPIRY_TIME_STEP {
-        return state.index_bytes() > 0 || offline().next().is_some();
+        return state.index_bytes() > 0 || state.offline_sessions().next().is_some();
     }
-    idle >= WILL_TIME_STEP && offline().any(|profile| profile.will.is_some())
+    idle >= WILL_TIME_STEP && state.has_delayed_will()
 }
 
 /// Returns the operation that brings the exactly-once keys back to [`MAX_KEY_BYTES`]; `None` if they are within it.
