@@ -32,7 +32,11 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         completed: &mut Vec<PacketId>,
     ) -> Result<(), Ending> {
         match packet {
-            Packet::Publish(publish) => self.on_publish(publish, size)?,
+            Packet::Publish(publish) => {
+                // The message may be for the client's own queue, in which they make room.
+                self.report_completed(completed);
+                self.on_publish(publish, size)?;
+            }
             Packet::PubAck(ack) => completed.push(self.on_puback(ack.packet_id)?),
             Packet::PubRec(ack) => self.on_pubrec(&ack)?,
             Packet::PubRel(ack) => self.on_pubrel(ack.packet_id)?,

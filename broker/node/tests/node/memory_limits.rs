@@ -170,6 +170,45 @@ async fn retained_messages_that_a_fast_client_has_acknowledged_take_no_room_from
     }
 }
 
+/// Fills the memory of all queues with those of three connected clients that acknowledge nothing, and returns these.
+async fn exhaust_queues(cluster: &TestCluster) -> Vec<Connected<NodeSession>> {
+    let mut stuck = Vec::new();
+    for id in clients_of(2, "stuck").take(3) {
+        let client = cluster.admit(0, ConnectRequest { receive_maximum: 1, ..request(&id, 600) }).await;
+        client.session.subscribe(vec![filter(&id)]).await;
+        fill(cluster, &id).await;
+        stuck.push(client);
+    }
+    expect_use(cluster, MemoryKind::Queues, 256 << 10..=260 << 10, 224 << 10).await;
+    stuck
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_keeps_up_misses_nothing_while_the_memory_of_all_queues_is_used_up() {
+    let cluster = small_node().await;
+    let _stuck = exhaust_queues(&cluster).await;
+    let mut worker = cluster.connect(0, "worker", 600).await;
+    worker.session.subscribe(vec![filter("jobs")]).await;
+    let publisher = cluster.admitted(0, "publisher").await;
+    for _ in 0..20 {
+        let published = join_all((0..10).map(|_| publisher.session.publish(message("jobs", "job"), None))).await;
+        assert_eq!(published, [Published::Accepted; 10]);
+        for _ in 0..10 {
+            take(&mut worker).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_messages_leave_room_for_live_ones_while_the_memory_of_all_queues_is_used_up() {
+    let cluster = node_with_retained_states(200).await;
+    let _stuck = exhaust_queues(&cluster).await;
+    let mut worker = cluster.connect(0, "worker", 600).await;
+    worker.session.subscribe(vec![filter("jobs"), filter("state/#")]).await;
+    receive(&mut worker).await;
+    assert_eq!(fill(&cluster, "jobs").await, 8);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_clients_that_subscribe_together_miss_no_retained_message() {
     let cluster = node_with_retained_states(200).await;
@@ -203,6 +242,17 @@ async fn large_wills_are_refused_when_their_memory_is_used_up_and_small_or_prese
     assert_eq!(connect(&ids[0], 9000).await, Ok(()), "it replaces a will of the same size");
     assert_eq!(connect(&clients_of(3, "device").next().unwrap(), 5000).await, Ok(()), "another shard has room");
     expect_use(&cluster, MemoryKind::Wills, 9100..=10_000, 8 << 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_room_of_a_will_is_free_as_soon_as_a_disconnect_has_dropped_it() {
+    let cluster = small_node().await;
+    for round in 0..10 {
+        let will = Some(message("will", &"x".repeat(9000)));
+        let connected = cluster.sessions(0).connect(ConnectRequest { will, ..request("device", 600) }).await;
+        let connected = connected.unwrap_or_else(|code| panic!("{code:?} in round {round}"));
+        connected.session.end(ENDED).unwrap().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -225,13 +225,28 @@ async fn a_queue_of_one_takes_the_next_message_after_an_acknowledgement() {
     let mut subscriber = cluster.connect(0, "subscriber", 600).await;
     subscriber.session.subscribe(vec![filter("jobs")]).await;
     let publisher = cluster.connect(0, "publisher", 0).await;
-    for number in 0..10 {
+    for number in 0..100 {
         let published = publisher.session.publish(message("jobs", &number.to_string()), None).await;
         assert_eq!(published, Published::Accepted, "message {number}");
         let (_, packet) = receive(&mut subscriber).await;
         subscriber.session.acknowledge(packet);
-        // Less than the time after which they would be committed alone.
-        tokio::time::sleep(Duration::from_millis(60)).await;
+    }
+}
+
+/// An empty queue takes one message of any size.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_message_that_is_acknowledged_leaves_the_whole_queue_to_a_large_one() {
+    let mut cluster = TestCluster::configured(1, |config| config.sessions.max_queued_bytes = 64 << 10).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    let mut subscriber = cluster.connect(0, "subscriber", 600).await;
+    subscriber.session.subscribe(vec![filter("jobs")]).await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    for bytes in [100, 100_000].repeat(10) {
+        let published = publisher.session.publish(message("jobs", &"x".repeat(bytes)), None).await;
+        assert_eq!(published, Published::Accepted, "{bytes} bytes");
+        let (_, packet) = receive(&mut subscriber).await;
+        subscriber.session.acknowledge(packet);
     }
 }
 

@@ -6,7 +6,7 @@ use covey_codec::packet::{Ack, Connect, PayloadFormat, Publish, PublishPropertie
 use covey_codec::{Packet, PacketId, QoS, ReasonCode};
 use tokio::time::sleep;
 
-use super::client::{Client, connect, id, subscribe, text, unsubscribe};
+use super::client::{Client, connect, id, publish, subscribe, text, unsubscribe};
 use super::counts::Count;
 use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
@@ -84,6 +84,17 @@ async fn a_puback_reaches_the_session_before_an_unsubscribe_in_the_same_write() 
     client.send_all([Packet::PubAck(Ack::success(id(1))), unsubscribe(1, &["$share/g/t"])]).await;
     client.recv().await;
     assert_eq!(bench.fake.calls(), [Call::Acknowledge(id(1)), Call::Unsubscribe(vec![text("$share/g/t")])]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_puback_reaches_the_session_before_a_publish_in_the_same_write() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(1), 1))).await;
+    client.recv().await;
+    client.send_all([Packet::PubAck(Ack::success(id(1))), Packet::Publish(publish(QoS::AtMostOnce, 0))]).await;
+    client.ping().await;
+    assert!(matches!(bench.fake.calls()[..], [Call::Acknowledge(_), Call::Publish(..)]));
 }
 
 /// Returns packet id and expiry of the next message.

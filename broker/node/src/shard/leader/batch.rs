@@ -13,6 +13,7 @@ use futures::stream::{FuturesOrdered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::memory::WillBytes;
 use super::retained::{Rest, Size};
 use crate::clock;
 use crate::shard::link::LinkId;
@@ -48,7 +49,7 @@ pub(super) enum Waiter {
         joined: Option<Box<str>>,
     },
     /// A claim with a will, whose outcome is sent when the earlier wills of that topic are routed.
-    Claim { link: LinkId, id: u64, client: Box<str>, will_topic: Box<str> },
+    Claim { link: LinkId, id: u64, client: Box<str>, will_topic: Box<str>, room: WillBytes },
     /// A claim for which there is no room.
     Refused { link: LinkId, id: u64 },
     /// A slice of retained messages: its reading, the room that it takes in the inbox, and that in the window of the readings.
@@ -145,12 +146,14 @@ impl Batch {
         self.push_first(Operation::LimitQueues(limits), Waiter::None);
     }
 
+    /// Returns whether an entry is due and the pipeline has room for it.
+    pub(super) fn can_propose(&self) -> bool {
+        self.is_due && self.in_flight.len() < if self.is_full() { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM }
+    }
+
     /// Proposes entries from the queue, as far as the pipeline allows.
     pub(super) fn propose(&mut self, pipeline: &Pipeline, state: &Mutex<ShardState>) {
-        while self.is_due {
-            if self.in_flight.len() >= if self.is_full() { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM } {
-                return;
-            }
+        while self.can_propose() {
             let (operations, waiters) = self.take_entry(&state.lock());
             let entry = Entry { time: self.time(), operations }.encode();
             self.proposed.push_back(Instant::now());

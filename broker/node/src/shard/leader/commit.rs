@@ -32,7 +32,8 @@ impl Leader {
                     let retained = (client, awaited);
                     term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
                 }
-                Waiter::Claim { link, id, client, will_topic } => {
+                Waiter::Claim { link, id, client, will_topic, room } => {
+                    term.limits.wills.settle(room);
                     // The effects of this entry may not have arrived yet.
                     self.publish_wills(term);
                     let mut answers = term.wills.take_overdue(&will_topic);

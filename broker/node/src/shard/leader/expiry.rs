@@ -11,6 +11,7 @@ use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::bodies::ReadBody;
 use super::delivery::MAX_WINDOW;
+use super::memory::is_near_backlog_limit;
 use super::sent::{Sent, SentMessages};
 
 /// Budget of a turn. A message costs 1; reading it from its row costs [`ROW_COST`] and 1 per KiB more.

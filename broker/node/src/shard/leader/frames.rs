@@ -55,21 +55,19 @@ impl Leader {
 
     /// Queues a claim, or refuses it if there is no room for its session or its will.
     fn on_claim(&self, term: &mut Term, link: LinkId, id: u64, claim: Claim) {
-        let (has_room, filter_bytes, due) = {
+        let (room, filter_bytes, due) = {
             let state = self.replica.state.lock();
             let session = state.session_of(&claim.client).map(|(_, session)| session);
             let is_new = claim.expiry > 0 && !session.is_some_and(|session| session.profile.durable);
-            let former_will = session.and_then(|session| session.profile.will.as_ref());
             let has_room_for_new = || {
                 state.session_bytes() < self.memory.session_limit()
                     && self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
             };
-            let has_room = (!is_new || has_room_for_new())
-                && claim.will.as_ref().is_none_or(|will| self.admit_will(term, will, former_will));
+            let room = (!is_new || has_room_for_new()).then(|| self.admit_will(term, &state, &claim)).flatten();
             let due = session.and_then(|session| due_operation(session, term.batch.time()));
-            (has_room, session.map_or(0, Session::filter_bytes), due)
+            (room, session.map_or(0, Session::filter_bytes), due)
         };
-        if !has_room && self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
+        if room.is_none() && self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
             // The same claim may be on its way into the log, from a former link.
             let withdraw = Operation::Withdraw { holder: claim.holder(), client: claim.client };
             return term.batch.push(withdraw, Waiter::Refused { link, id });
@@ -81,7 +79,10 @@ impl Leader {
             term.batch.push(due, Waiter::None);
         }
         let waiter = match &claim.will {
-            Some(will) => Waiter::Claim { link, id, client: claim.client.clone(), will_topic: will.topic.clone() },
+            Some(will) => {
+                let (client, will_topic) = (claim.client.clone(), will.topic.clone());
+                Waiter::Claim { link, id, client, will_topic, room: room.unwrap_or_default() }
+            }
             None => Waiter::Call { link, id },
         };
         // The outcome has all filters of the session.
@@ -114,6 +115,9 @@ impl Leader {
             // A reading may wait until its last slice is sent, and the commit of the acknowledgement can take much longer.
             if let Some((id, _)) = reading {
                 self.wake_readings(term, &state, id);
+                if term.deliveries.is_room_needed() {
+                    flush_acknowledgements(term);
+                }
             }
             output
         };

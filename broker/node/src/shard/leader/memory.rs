@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use covey_core::shard::{Operation, QueueLimits, ShardState, Will};
+use covey_core::shard::{Claim, Operation, QueueLimits, ShardState, Will};
 use covey_core::topic::PATTERN_LEVELS;
 use covey_types::{GroupId, ShardId};
 use tracing::warn;
@@ -127,7 +127,8 @@ pub(super) struct Limits {
     pub(super) queues: Option<QueueLimits>,
     /// Shards whose queues count towards the limits of this node, as of the last tick.
     pub(super) held: Vec<ShardId>,
-    wills: WillBytes,
+    /// Wills that are on their way into the log.
+    pub(super) wills: WillBytes,
     /// True while the warning that subscriptions are near their limit need not be repeated.
     has_warned_of_subscriptions: bool,
     /// The same for queues.
@@ -142,7 +143,7 @@ impl Limits {
             held,
             subscriptions: state.subscription_limit(),
             queues: state.queue_limits(),
-            wills: WillBytes::of(state),
+            wills: WillBytes::default(),
             has_warned_of_subscriptions: false,
             has_warned_of_queues: false,
             has_warned_of_patterns: false,
@@ -150,34 +151,43 @@ impl Limits {
     }
 }
 
-/// Bytes of the wills of a shard, due ones included.
-#[derive(Debug)]
-struct WillBytes {
-    /// At the last reading, plus the growth that was admitted since.
-    held: u64,
-    /// Of the wills that were replaced since. They may be due, and then stay until their receivers have answered.
+/// Bytes of the wills of claims that are admitted and have no outcome yet.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct WillBytes {
+    /// By which they exceed the wills that they replace.
+    growth: u64,
+    /// Of the wills that they replace. Those may be due, and then stay until their receivers have answered.
     replaced: u64,
 }
 
 impl WillBytes {
-    fn of(state: &ShardState) -> Self {
-        Self { held: state.will_bytes(), replaced: 0 }
-    }
-
-    /// Returns whether there is room for a will of `bytes` in place of one of `former` bytes, and counts it if so.
+    /// Counts a will of `bytes` in place of one of `former` bytes in a shard that holds `held`, and returns what it has counted.
+    /// Returns `None` if there is no room.
     ///
     /// A will that is no larger than the former one has room up to twice the limit. So all clients of a dead node can return, but a
     /// client that keeps taking its own session over cannot pile up due wills.
-    fn admit(&mut self, memory: &Memory, bytes: u64, former: u64) -> bool {
+    fn admit(&mut self, memory: &Memory, held: u64, bytes: u64, former: u64) -> Option<Self> {
         let limit = if bytes <= SMALL_WILL_BYTES { memory.will_limit() } else { memory.large_will_limit() };
-        let growth = bytes.saturating_sub(former);
-        let has_room = (growth == 0 || self.held < limit) && self.held + self.replaced < 2 * memory.will_limit();
-        if has_room {
-            self.held += growth;
+        let (held, growth) = (held + self.growth, bytes.saturating_sub(former));
+        let has_room = (growth == 0 || held < limit) && held + self.replaced < 2 * memory.will_limit();
+        has_room.then(|| {
+            self.growth += growth;
             self.replaced += bytes - growth;
-        }
-        has_room
+            Self { growth, replaced: bytes - growth }
+        })
     }
+
+    /// Stops counting the will of a claim that has its outcome. The state of the shard counts it from then on.
+    pub(super) fn settle(&mut self, admitted: Self) {
+        self.growth -= admitted.growth;
+        self.replaced -= admitted.replaced;
+    }
+}
+
+/// Returns whether the index of all queues has nine tenths of the limit for backlogs. The shard's limit shrinks to what it
+/// holds as the node fills, so this becomes true also for a shard that holds little.
+pub(super) fn is_near_backlog_limit(state: &ShardState) -> bool {
+    state.queue_limits().is_some_and(|limits| state.index_bytes() >= limits.backlogs / 10 * 9)
 }
 
 /// Returns whether `bytes` have risen above nine tenths of `limit` since the last call.
@@ -226,9 +236,8 @@ impl Leader {
         }
     }
 
-    /// Reads the bytes of the wills anew, and logs when subscriptions, their patterns or queues come near their limit.
+    /// Logs when subscriptions, their patterns or queues come near their limit.
     pub(super) fn watch_memory(&self, term: &mut Term, state: &ShardState) {
-        term.limits.wills = WillBytes::of(state);
         let (shard, bytes, limit) = (self.shard.get(), state.subscription_bytes(), self.memory.subscription_limit());
         if has_come_near(bytes, limit, &mut term.limits.has_warned_of_subscriptions) {
             warn!(
@@ -260,9 +269,11 @@ impl Leader {
         }
     }
 
-    /// Returns whether there is room for a will, and counts it if so.
-    pub(super) fn admit_will(&self, term: &mut Term, will: &Will, former: Option<&Will>) -> bool {
-        term.limits.wills.admit(&self.memory, will.bytes(), former.map_or(0, Will::bytes))
+    /// Counts the will of a claim until [`WillBytes::settle`], and returns what it has counted. Returns `None` if there is no room.
+    pub(super) fn admit_will(&self, term: &mut Term, state: &ShardState, claim: &Claim) -> Option<WillBytes> {
+        let Some(will) = &claim.will else { return Some(WillBytes::default()) };
+        let former = state.session_of(&claim.client).and_then(|(_, session)| session.profile.will.as_ref());
+        term.limits.wills.admit(&self.memory, state.will_bytes(), will.bytes(), former.map_or(0, Will::bytes))
     }
 }
 
@@ -275,11 +286,15 @@ mod tests {
     #[test]
     fn a_client_that_keeps_taking_itself_over_cannot_pile_up_wills() {
         let memory = Memory::new(8 * MIB, vec![ShardReplica::new().0]);
-        let mut wills = WillBytes { held: 8 * MIB, replaced: 0 };
-        assert!(!wills.admit(&memory, 100, 0), "the limit is reached");
-        let admitted = (0..100).take_while(|_| wills.admit(&memory, MIB, MIB)).count();
-        assert_eq!(admitted, 8, "each present will can be replaced once");
-        assert!(!WillBytes { held: 16 * MIB, replaced: 0 }.admit(&memory, MIB, MIB), "the former ones are still due");
+        let mut wills = WillBytes::default();
+        assert!(wills.admit(&memory, 8 * MIB, 100, 0).is_none(), "the limit is reached");
+        let admitted: Vec<_> = (0..100).map_while(|_| wills.admit(&memory, 8 * MIB, MIB, MIB)).collect();
+        assert_eq!(admitted.len(), 8, "each present will can be replaced once");
+        for one in admitted {
+            wills.settle(one);
+        }
+        assert!(wills.admit(&memory, 16 * MIB, MIB, MIB).is_none(), "the former ones are still due");
+        assert!(wills.admit(&memory, 8 * MIB, MIB, MIB).is_some(), "they were published");
     }
 
     #[test]

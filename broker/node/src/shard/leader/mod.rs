@@ -54,7 +54,7 @@ use crate::membership::FormatLevel;
 use crate::state::{MetaReplica, ShardReplica};
 use crate::window::window;
 
-/// Time from which on collected acknowledgements are committed with the next operation.
+/// Time from which on collected acknowledgements are committed with the next operation, although no queue is short of room.
 const ACK_COALESCE_DELAY: Duration = Duration::from_millis(20);
 /// Longest time that acknowledgements wait for another operation before they get an entry of their own.
 const ACK_MAX_DELAY: Duration = Duration::from_millis(200);
@@ -255,12 +255,13 @@ impl Leader {
         if term.resume_at.is_none() && has_postponed {
             term.resume_at = Some(tokio::time::Instant::now() + RESUME_DELAY);
         }
-        let is_due = |since: tokio::time::Instant| since.elapsed() >= ACK_COALESCE_DELAY;
-        if term.batch.is_due() && term.acknowledged_since.is_some_and(is_due) {
-            flush_acknowledgements(term);
-        }
         self.update_level(term);
         self.update_limits(term);
+        let is_due = |since: tokio::time::Instant| since.elapsed() >= ACK_COALESCE_DELAY;
+        if term.batch.can_propose() && (term.deliveries.is_room_needed() || term.acknowledged_since.is_some_and(is_due))
+        {
+            flush_acknowledgements(term);
+        }
         term.batch.propose(&term.pipeline, &self.replica.state);
     }
 

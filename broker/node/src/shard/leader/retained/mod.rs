@@ -151,7 +151,8 @@ impl Reader {
             Supply::Plenty(room) => room,
             Supply::Short(room) if has_taken_all() => room.min(MAX_UNSENT.saturating_sub(self.proposed.messages)),
             Supply::Short(_) => 0,
-            Supply::Exhausted => GUARANTEED.saturating_sub(session.inbox.len() + self.proposed.messages),
+            // The other half is for live messages.
+            Supply::Exhausted => (GUARANTEED / 2).saturating_sub(session.inbox.len() + self.proposed.messages),
         }
     }
 
