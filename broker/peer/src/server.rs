@@ -108,8 +108,15 @@ pub fn serve(
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
     Box::pin(async move {
         let (sender, incoming) = mpsc::channel(MAX_STRANGERS);
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(accept(listener, tls, role, sender)));
-        serve_streams(incoming, role, routes, shutdown).await
+        // In this task, so that a panic reaches its supervisor.
+        let accepting = async {
+            shutdown.run_until_cancelled(Box::pin(accept(listener, tls, role, sender))).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = serve_streams(incoming, role, routes, shutdown.clone()) => result,
+            never = accepting => never,
+        }
     })
 }
 
