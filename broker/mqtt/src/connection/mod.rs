@@ -213,14 +213,14 @@ where
     G: Guard,
 {
     // Boxed, so that an idle connection does not keep the memory of its handshake.
-    let Some((open, _counted)) = Box::pin(admit(&mut io, arrival, &context)).await else { return };
+    let Some((open, _counted)) = Box::pin(accept_or_refuse(&mut io, arrival, &context)).await else { return };
     if caught("connection", open.run(&mut io)).await.is_err() {
         context.observer.closed(Closed::InternalError);
     }
 }
 
 /// Makes the handshake of MQTT. Returns `None` for a client that is refused, once it has its answer.
-async fn admit<IO, N, G>(
+async fn accept_or_refuse<IO, N, G>(
     io: &mut IO,
     arrival: Box<Arrival>,
     context: &Arc<Context<N, G>>,

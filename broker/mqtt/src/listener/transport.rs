@@ -115,7 +115,7 @@ impl Transport {
         context: Arc<Context<N, G>>,
     ) -> Option<(Stream<IO>, Arrival, Arc<Context<N, G>>)> {
         let (stopped, limit) = (context.drain().stopped(), context.limits().connect_timeout);
-        let opening = Box::pin(timeout(limit, self.open(socket, &mut arrival, &context)));
+        let opening = timeout(limit, self.open(socket, &mut arrival, &context));
         let opened = caught("transport", stopped.run_until_cancelled(opening)).await;
         let refused = match opened {
             Ok(Some(Ok(Ok(stream)))) => return Some((stream, arrival, context)),
