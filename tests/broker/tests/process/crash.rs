@@ -15,11 +15,17 @@ const MESSAGES: u32 = 500;
 const LIMIT: Duration = Duration::from_mins(2);
 const SOME_BROKER: Duration = Duration::from_secs(30);
 
+/// Returns whether a publish was acknowledged. Fails if it found no subscription: a client would not send it again.
+pub(crate) fn is_taken(answer: &Result<ReasonCode>) -> Result<bool> {
+    anyhow::ensure!(!matches!(answer, Ok(ReasonCode::NoMatchingSubscribers)), "a publish has found no subscription");
+    Ok(matches!(answer, Ok(ReasonCode::Success)))
+}
+
 /// Publishes each number until it is acknowledged, on any broker that admits the client, at 100 per second.
 pub(crate) async fn publish_all(addresses: Vec<String>, options: Options, numbers: std::ops::Range<u32>) -> Result<()> {
     let (mut client, _) = Client::anywhere(&addresses, &options, SOME_BROKER).await?;
     for number in numbers {
-        while !matches!(client.publish("jobs/n", &number.to_string()).await, Ok(ReasonCode::Success)) {
+        while !is_taken(&client.publish("jobs/n", &number.to_string()).await)? {
             (client, _) = Client::anywhere(&addresses, &options, SOME_BROKER).await?;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -12,6 +12,7 @@ use covey_tests::local::{Local, free_port};
 use covey_tests::{Result, wait};
 use futures::future::try_join_all;
 
+use super::crash::is_taken;
 use super::{folder, quickstart};
 
 const SHARE: &str = "$share/workers/jobs/#";
@@ -81,11 +82,7 @@ async fn publish(addresses: &[String], options: Options, numbers: Vec<u32>, reco
     let (mut client, _) = Client::anywhere(addresses, &options, SOME_BROKER).await?;
     for number in numbers {
         for attempt in 0.. {
-            if client
-                .publish("jobs/n", &format!("{number} {attempt}"))
-                .await
-                .is_ok_and(|code| code == ReasonCode::Success)
-            {
+            if is_taken(&client.publish("jobs/n", &format!("{number} {attempt}")).await)? {
                 record.published.borrow_mut().insert((number, attempt));
                 break;
             }
