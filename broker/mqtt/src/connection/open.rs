@@ -308,7 +308,20 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if let Err(ending) = done {
                 return ending;
             }
+            if !readable && let Err(ending) = self.catch_up(io).await {
+                return ending;
+            }
         }
+    }
+
+    /// Reads once after a wait in which the client was not read. The next message may fill the output again, and while large ones
+    /// wait the client's acknowledgements would never be read.
+    async fn catch_up<IO: AsyncRead + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
+        if !self.decode()? && self.is_readable() {
+            let read = peek_read(io, &mut self.input).await?;
+            self.context.observer.bytes_received(read);
+        }
+        Ok(())
     }
 
     /// Handles what is ready without waiting, then writes as much as the socket accepts. Returns whether packets may be

@@ -204,3 +204,21 @@ async fn the_task_of_a_connection_is_small() {
     let open = size_of::<crate::connection::open::Connection<super::Node, super::Rules>>();
     assert!(size + open <= 1792, "{size} and {open} bytes");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_is_read_between_large_messages_that_come_faster_than_it_takes_them() {
+    let bench = Bench::new();
+    let mut client = Client::new(bench.stream(1024), V5);
+    client.send(Packet::Connect(Box::new(connect(V5)))).await;
+    client.connack().await;
+    for _ in 0..10 {
+        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 80_000))).await;
+    }
+    client.recv().await;
+    client.send(Packet::PingReq).await;
+    let mut messages = 0;
+    while client.recv().await != Packet::PingResp {
+        messages += 1;
+    }
+    assert!(messages <= 2, "{messages} messages came before the answer");
+}
