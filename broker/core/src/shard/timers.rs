@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::session::{Session, SessionId};
 use super::state::ShardState;
 
-/// What an offline session waits for.
+/// The next timer of an offline session.
 #[derive(Debug, Clone, Copy)]
 struct Timer {
     /// Shard time in milliseconds at which it expires or its will is due, whichever is first.

@@ -33,7 +33,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     ) -> Result<(), Ending> {
         match packet {
             Packet::Publish(publish) => {
-                // The message may be for the client's own queue, in which they make room.
+                // The message may be for the client's own queue, in which its acknowledgements make room.
                 self.report_completed(completed);
                 self.on_publish(publish, size)?;
             }

@@ -34,7 +34,7 @@ pub(super) fn rate(per_second: NonZeroU32) -> Rate {
     Rate { per_second, burst: BURST }
 }
 
-/// How far the next PUBLISH has passed the shared rates.
+/// The progress of the next PUBLISH through the shared rates.
 enum NextPublish {
     Unseen,
     /// The future resolves when it has passed the rest of them.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 /// queue can be slower than the rate.
 const SURPLUS: Duration = Duration::from_millis(100);
 
-/// What a bucket counts.
+/// The unit in which a bucket counts.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Unit {
     /// Publishes or connections.

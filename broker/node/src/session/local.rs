@@ -29,7 +29,7 @@ pub(super) struct LocalSession {
     pub(super) client: Box<str>,
     /// User name.
     pub(super) principal: Arc<str>,
-    /// Whether the user is in the access document.
+    /// True if the user is in the access document.
     pub(super) is_in_document: bool,
     /// Owner epoch from the claim.
     pub(super) owner: OwnerEpoch,

@@ -154,9 +154,9 @@ impl Limits {
 /// Bytes of the wills of claims that are admitted and have no outcome yet.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct WillBytes {
-    /// By which they exceed the wills that they replace.
+    /// Bytes by which these wills exceed those that they replace.
     growth: u64,
-    /// Of the wills that they replace. Those may be due, and then stay until their receivers have answered.
+    /// Bytes of the wills that they replace. Those may be due, and then stay until their receivers have answered.
     replaced: u64,
 }
 
