@@ -1,4 +1,8 @@
 //! Batches of a shard's operations: many share one log entry, entries are pipelined, outcomes come in order.
+//!
+//! Acknowledgements of clients are collected, and precede each operation that comes after them. So a message finds the room that
+//! they make, and a connection still holds its session when they are applied. They join the queue at its front, at the beginning of a
+//! round. A round also has as many of the operations that wait, so clients that drain backlogs cannot keep those out of the log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -67,7 +71,9 @@ pub(super) struct Batch {
     queue: VecDeque<(Operation, Waiter, usize)>,
     /// Bytes of the queue.
     bytes: usize,
-    /// True if the queue must be proposed. Deferred operations set it only when they fill an entry or are flushed.
+    /// Number of operations at the front of the queue that belong to the present round; 0 between rounds.
+    round: usize,
+    /// True if an entry must be proposed. Deferred operations set it only when they fill an entry or are flushed.
     is_due: bool,
     /// True if the last entry has left operations behind for their work. The queue then counts as full.
     has_much_work: bool,
@@ -85,6 +91,7 @@ impl Batch {
         Self {
             queue: VecDeque::new(),
             bytes: 0,
+            round: 0,
             is_due: false,
             has_much_work: false,
             in_flight: FuturesOrdered::new(),
@@ -99,7 +106,7 @@ impl Batch {
         time + u64::try_from(clock::now().saturating_sub(since).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether the queue must be proposed, which happens as soon as the pipeline has room for another entry.
+    /// Returns whether an entry must be proposed, which happens as soon as the pipeline has room for another entry.
     pub(super) fn is_due(&self) -> bool {
         self.is_due
     }
@@ -113,7 +120,12 @@ impl Batch {
 
     /// Makes the deferred operations due.
     pub(super) fn flush(&mut self) {
-        self.is_due = !self.queue.is_empty();
+        self.is_due |= !self.queue.is_empty();
+    }
+
+    /// Makes a round due even if no operation waits, so that acknowledgements are proposed.
+    pub(super) fn ask_for_round(&mut self) {
+        self.is_due = true;
     }
 
     fn is_full(&self) -> bool {
@@ -137,6 +149,7 @@ impl Batch {
         let bytes = size(&operation);
         (self.bytes, self.is_due) = (self.bytes + bytes, true);
         self.queue.push_front((operation, waiter, bytes));
+        self.round += usize::from(self.round > 0);
     }
 
     /// Queues new limits of the queues before the operations that wait. Earlier limits among those would undo them, and are dropped.
@@ -144,17 +157,26 @@ impl Batch {
         let earlier = self.queue.iter().position(|(operation, ..)| matches!(operation, Operation::LimitQueues(_)));
         self.bytes -= earlier.and_then(|position| self.queue.remove(position)).map_or(0, |(.., bytes)| bytes);
         self.push_first(Operation::LimitQueues(limits), Waiter::None);
+        self.round -= usize::from(earlier.is_some_and(|position| position + 1 < self.round));
     }
 
     /// Returns whether an entry is due and the pipeline has room for it.
-    pub(super) fn can_propose(&self) -> bool {
+    fn can_propose(&self) -> bool {
         self.is_due && self.in_flight.len() < if self.is_full() { MAX_IN_FLIGHT } else { FULL_ENTRIES_FROM }
     }
 
-    /// Proposes entries from the queue, as far as the pipeline allows.
-    pub(super) fn propose(&mut self, pipeline: &Pipeline, state: &Mutex<ShardState>) {
+    /// Proposes entries from the queue, as far as the pipeline allows. Each round begins with the result of `acknowledgements`.
+    pub(super) fn propose(
+        &mut self,
+        pipeline: &Pipeline,
+        state: &Mutex<ShardState>,
+        mut acknowledgements: impl FnMut() -> Vec<Operation>,
+    ) {
         while self.can_propose() {
-            let (operations, waiters) = self.take_entry(&state.lock());
+            let (operations, waiters) = self.take_entry(&state.lock(), &mut acknowledgements);
+            if operations.is_empty() {
+                return;
+            }
             let entry = Entry { time: self.time(), operations }.encode();
             self.proposed.push_back(Instant::now());
             let proposed = pipeline.propose(entry);
@@ -166,10 +188,30 @@ impl Batch {
         }
     }
 
-    /// Takes the operations of one entry from the queue. Their work is estimated by the applied state, without the entries in flight.
-    fn take_entry(&mut self, state: &ShardState) -> (Vec<Operation>, Vec<Waiter>) {
+    fn begin_round(&mut self, acknowledgements: Vec<Operation>) {
+        let round = acknowledgements.len() + acknowledgements.len().min(self.queue.len());
+        for operation in acknowledgements {
+            self.push_first(operation, Waiter::None);
+        }
+        self.round = round;
+    }
+
+    /// Takes the operations of one entry from the present round, or from a new one. Their work is estimated by the applied state,
+    /// without the entries in flight.
+    fn take_entry(
+        &mut self,
+        state: &ShardState,
+        acknowledgements: impl FnOnce() -> Vec<Operation>,
+    ) -> (Vec<Operation>, Vec<Waiter>) {
+        // Behind the round there may be operations that came after acknowledgements which are not queued yet.
+        let most = if self.round == 0 {
+            self.begin_round(acknowledgements());
+            MAX_OPERATIONS
+        } else {
+            MAX_OPERATIONS.min(self.round)
+        };
         let (mut operations, mut waiters, mut bytes, mut work) = (Vec::new(), Vec::new(), 0, 0);
-        while operations.len() < MAX_OPERATIONS
+        while operations.len() < most
             && let Some((operation, waiter, size)) = self.queue.pop_front_if(|(operation, _, size)| {
                 work += state.work(operation);
                 operations.is_empty() || (bytes + *size <= MAX_BYTES && work <= ENTRY_WORK)
@@ -180,8 +222,9 @@ impl Batch {
             waiters.push(waiter);
         }
         self.bytes -= bytes;
+        self.round = self.round.saturating_sub(operations.len());
         self.has_much_work = work > ENTRY_WORK && !self.queue.is_empty();
-        self.flush();
+        self.is_due = !self.queue.is_empty();
         (operations, waiters)
     }
 
@@ -219,6 +262,39 @@ fn size(operation: &Operation) -> usize {
 mod tests {
     use super::*;
 
+    /// Returns the operations of the next entry.
+    fn take(batch: &mut Batch, acknowledgements: &[Operation]) -> Vec<Operation> {
+        batch.take_entry(&ShardState::default(), || acknowledgements.to_vec()).0
+    }
+
+    fn acknowledgements(count: usize) -> Vec<Operation> {
+        vec![Operation::Acknowledge { client: "c".into(), owner: OwnerEpoch::FIRST, ranges: Vec::new() }; count]
+    }
+
+    #[test]
+    fn acknowledgements_precede_later_operations_and_do_not_hold_up_earlier_ones() {
+        let (mut batch, many, later) =
+            (Batch::new(0), acknowledgements(MAX_OPERATIONS), Operation::WillDone { will: 1 });
+        batch.push(Operation::Sweep, Waiter::None);
+        assert_eq!(take(&mut batch, &many), many);
+        batch.push(later.clone(), Waiter::None);
+        let limits = QueueLimits { backlogs: 1, all: 2 };
+        (0..2).for_each(|_| batch.replace_queue_limits(limits));
+        assert_eq!(take(&mut batch, &many), [Operation::LimitQueues(limits), Operation::Sweep]);
+        assert_eq!(take(&mut batch, &many[..1]), [many[0].clone(), later]);
+        assert!(!batch.is_due());
+    }
+
+    #[test]
+    fn a_long_queue_does_not_hold_up_acknowledgements() {
+        let (mut batch, few) = (Batch::new(0), acknowledgements(10));
+        (0..10 * MAX_OPERATIONS).for_each(|_| batch.push(Operation::Sweep, Waiter::None));
+        for _ in 0..10 {
+            let entry = take(&mut batch, &few);
+            assert!(entry.starts_with(&few) && entry.len() == MAX_OPERATIONS);
+        }
+    }
+
     #[test]
     fn deferred_operations_keep_their_place_and_wait_for_another_one_a_flush_or_a_full_entry() {
         let (mut batch, done) = (Batch::new(0), Operation::WillDone { will: 1 });
@@ -227,13 +303,13 @@ mod tests {
         batch.push(Operation::Sweep, Waiter::None);
         batch.defer(done.clone(), Waiter::None);
         assert!(batch.is_due());
-        assert_eq!(batch.take_entry(&ShardState::default()).0, [done.clone(), Operation::Sweep, done.clone()]);
+        assert_eq!(take(&mut batch, &[]), [done.clone(), Operation::Sweep, done.clone()]);
         batch.flush();
         assert!(!batch.is_due(), "there is nothing to flush");
         (1..MAX_OPERATIONS).for_each(|_| batch.defer(done.clone(), Waiter::None));
         assert!(!batch.is_due());
         batch.defer(done.clone(), Waiter::None);
-        assert!(batch.is_due() && batch.take_entry(&ShardState::default()).0.len() == MAX_OPERATIONS);
+        assert!(batch.is_due() && take(&mut batch, &[]).len() == MAX_OPERATIONS);
         batch.defer(done, Waiter::None);
         batch.flush();
         assert!(batch.is_due());
@@ -246,7 +322,7 @@ mod tests {
         let empty_slice = Operation::DeliverRetained { client, owner, filter, messages: Vec::new(), last: true };
         (0..20).for_each(|_| batch.push(empty_slice.clone(), Waiter::None));
         (0..2).for_each(|_| batch.push_with_outcome(Operation::Sweep, Waiter::None, MAX_BYTES));
-        assert_eq!([(); 5].map(|()| batch.take_entry(&ShardState::default()).0.len()), [17, 3, 1, 1, 0]);
+        assert_eq!([(); 5].map(|()| take(&mut batch, &[]).len()), [17, 3, 1, 1, 0]);
     }
 
     #[test]
@@ -256,7 +332,7 @@ mod tests {
             let (client, owner, filters) = ("c".into(), OwnerEpoch::FIRST, vec!["a".into(); count]);
             batch.push(Operation::Unsubscribe { client, owner, filters }, Waiter::None);
         }
-        let taken = [(); 4].map(|()| (batch.take_entry(&ShardState::default()).0.len(), batch.is_full()));
+        let taken = [(); 4].map(|()| (take(&mut batch, &[]).len(), batch.is_full()));
         assert_eq!(taken, [(2, true), (1, true), (1, true), (2, false)]);
     }
 }

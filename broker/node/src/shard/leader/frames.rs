@@ -10,7 +10,7 @@ use super::batch::Waiter;
 use super::qos0::Qos0;
 use super::routes::Waiting;
 use super::timers::due_operation;
-use super::{Leader, LinkState, Term, drop_link, flush_acknowledgements, note_acknowledged, send, send_all};
+use super::{Leader, LinkState, Term, drop_link, note_acknowledged, send, send_all};
 use crate::membership::FormatLevel;
 use crate::publish::message::split_retained_index;
 use crate::shard::link::LinkId;
@@ -72,8 +72,6 @@ impl Leader {
             let withdraw = Operation::Withdraw { holder: claim.holder(), client: claim.client };
             return term.batch.push(withdraw, Waiter::Refused { link, id });
         }
-        // Acknowledgements of the former connection are committed before the session changes hands.
-        flush_acknowledgements(term);
         // The claim would replace a will that is due and that the timers have not reached yet.
         if let Some(due) = due {
             term.batch.push(due, Waiter::None);
@@ -101,8 +99,6 @@ impl Leader {
         if is_unobserved {
             return term.batch.defer(Operation::End(end), Waiter::Call { link, id });
         }
-        // Only a connection that holds its session can acknowledge.
-        flush_acknowledgements(term);
         term.batch.push(Operation::End(end), Waiter::Call { link, id });
     }
 
@@ -112,12 +108,11 @@ impl Leader {
             let state = self.replica.state.lock();
             let reading = term.readings.is_reading(&client).then(|| state.session_of(&client)).flatten();
             let output = term.deliveries.acknowledge(client, owner, sequences, &state, &term.bodies);
-            // A reading may wait until its last slice is sent, and the commit of the acknowledgement can take much longer.
+            // A reading waits until its last slice is sent, or until the inbox has room. So the commit must not wait for another operation.
             if let Some((id, _)) = reading {
                 self.wake_readings(term, &state, id);
-                if term.deliveries.is_room_needed() {
-                    flush_acknowledgements(term);
-                }
+                let now = tokio::time::Instant::now();
+                term.acknowledge_at = Some(term.acknowledge_at.map_or(now, |at| at.min(now)));
             }
             output
         };

@@ -54,8 +54,6 @@ use crate::membership::FormatLevel;
 use crate::state::{MetaReplica, ShardReplica};
 use crate::window::window;
 
-/// Time from which on collected acknowledgements are committed with the next operation, although no queue is short of room.
-const ACK_COALESCE_DELAY: Duration = Duration::from_millis(20);
 /// Longest time that acknowledgements wait for another operation before they get an entry of their own.
 const ACK_MAX_DELAY: Duration = Duration::from_millis(200);
 /// Pause before a message is read again for which its link had no room. A fast link takes a full window in this time.
@@ -130,8 +128,8 @@ struct Term {
     held: HeldCopies,
     /// Wills that are being published.
     wills: Wills,
-    /// When the first of the collected acknowledgements arrived; `None` if there are none.
-    acknowledged_since: Option<tokio::time::Instant>,
+    /// When the collected acknowledgements get an entry of their own; `None` if there are none.
+    acknowledge_at: Option<tokio::time::Instant>,
     /// When deliveries are resumed that were postponed, of sessions and of shares; `None` if there are none.
     resume_at: Option<tokio::time::Instant>,
 }
@@ -208,7 +206,7 @@ impl Leader {
                 }
                 continue;
             };
-            let flush_at = current.acknowledged_since.map(|since| since + ACK_MAX_DELAY);
+            let acknowledge_at = current.acknowledge_at.filter(|_| !current.batch.is_due());
             let reports_end = current.shares.reports_end();
             current.deliveries.advance(current.batch.time());
             let lost = tokio::select! {
@@ -228,7 +226,7 @@ impl Leader {
                     self.ask_about_members(current);
                     self.is_stuck(current)
                 }
-                () = sleep_until(flush_at) => { flush_acknowledgements(current); false }
+                () = sleep_until(acknowledge_at) => { current.batch.ask_for_round(); false }
                 () = sleep_until(current.resume_at) => { self.resume_deliveries(current); false }
                 () = sleep_until(reports_end) => { current.shares.end_reports(&self.replica.state.lock()); false }
             };
@@ -257,12 +255,11 @@ impl Leader {
         }
         self.update_level(term);
         self.update_limits(term);
-        let is_due = |since: tokio::time::Instant| since.elapsed() >= ACK_COALESCE_DELAY;
-        if term.batch.can_propose() && (term.deliveries.is_room_needed() || term.acknowledged_since.is_some_and(is_due))
-        {
-            flush_acknowledgements(term);
-        }
-        term.batch.propose(&term.pipeline, &self.replica.state);
+        term.batch.propose(&term.pipeline, &self.replica.state, || {
+            term.acknowledge_at = None;
+            let collected = term.deliveries.take_acknowledged();
+            collected.map(|(client, owner, ranges)| Operation::Acknowledge { client, owner, ranges }).collect()
+        });
     }
 
     fn resume_deliveries(&self, term: &mut Term) {
@@ -349,7 +346,7 @@ impl Leader {
             readings: Readings::default(),
             held: HeldCopies::new(),
             wills: Wills::new(self.memory.will_limit()),
-            acknowledged_since: None,
+            acknowledge_at: None,
             resume_at: None,
         }
     }
@@ -376,18 +373,10 @@ impl Leader {
     }
 }
 
-/// Notes since when acknowledgements wait to be committed, if there are any.
+/// Sets the time at which acknowledgements get an entry of their own, if there are any.
 fn note_acknowledged(term: &mut Term) {
-    if term.acknowledged_since.is_none() && term.deliveries.has_acknowledged() {
-        term.acknowledged_since = Some(tokio::time::Instant::now());
-    }
-}
-
-/// Queues the collected acknowledgements before the operations that wait, so that messages find the room that they make.
-fn flush_acknowledgements(term: &mut Term) {
-    term.acknowledged_since = None;
-    for (client, owner, ranges) in term.deliveries.take_acknowledged() {
-        term.batch.push_first(Operation::Acknowledge { client, owner, ranges }, Waiter::None);
+    if term.acknowledge_at.is_none() && term.deliveries.has_acknowledged() {
+        term.acknowledge_at = Some(tokio::time::Instant::now() + ACK_MAX_DELAY);
     }
 }
 

@@ -11,17 +11,12 @@ use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::bodies::{ReadBody, item};
-use super::memory::is_near_backlog_limit;
 use super::sent::{Sent, SentMessages};
 use crate::session::PACKET_IDS;
 use crate::shard::link::LinkId;
 use crate::shard::wire::{FromShard, HeldSession, Item};
 use crate::window::window;
 
-/// More messages than an inbox gets while acknowledgements are collected: 500,000 a second.
-const AMPLE_MESSAGES: usize = 10_000;
-/// The same in bytes: 800 MiB a second.
-const AMPLE_BYTES: u64 = 16 << 20;
 /// Most unacknowledged deliveries of one session.
 pub(super) const MAX_WINDOW: u16 = 128;
 /// Bytes of unacknowledged deliveries of one session from which on nothing more is sent.
@@ -73,8 +68,6 @@ pub(super) struct Deliveries {
     sent: SentMessages,
     /// Sequence numbers to be committed as acknowledged or expired, by client id and owner epoch.
     acknowledged: HashMap<(Box<str>, OwnerEpoch), Vec<InboxSeq>>,
-    /// True if some of those take room that the next messages may need.
-    is_room_needed: bool,
     /// Shard time in milliseconds, for message expiry.
     now: u64,
     /// Messages that were found expired since [`take_expired`](Self::take_expired).
@@ -194,10 +187,7 @@ impl Deliveries {
         state: &ShardState,
         bodies: &impl ReadBody,
     ) -> Vec<Output> {
-        let session = state.session_of(&client);
-        self.is_room_needed |=
-            session.is_some_and(|(_, session)| is_short_of_room(session)) || is_near_backlog_limit(state);
-        let id = session.map(|(id, _)| id);
+        let id = state.session_of(&client).map(|(id, _)| id);
         if let Some(outgoing) = id.and_then(|id| self.sessions.get_mut(&id)).filter(|known| known.owner == owner) {
             for sequence in &sequences {
                 outgoing.bytes -= outgoing.unacknowledged.remove(sequence).unwrap_or_default();
@@ -212,16 +202,10 @@ impl Deliveries {
         !self.acknowledged.is_empty()
     }
 
-    /// Returns whether the acknowledgements have to be committed before the next messages, which might otherwise find no room.
-    pub(super) fn is_room_needed(&self) -> bool {
-        self.is_room_needed
-    }
-
     /// Takes the acknowledgements to commit: client id, owner epoch, and inclusive ranges of sequence numbers.
     pub(super) fn take_acknowledged(
         &mut self,
     ) -> impl Iterator<Item = (Box<str>, OwnerEpoch, Vec<(InboxSeq, InboxSeq)>)> + use<> {
-        self.is_room_needed = false;
         std::mem::take(&mut self.acknowledged).into_iter().flat_map(|((client, owner), mut sequences)| {
             sequences.sort_unstable();
             // A client that drains a backlog acknowledges more at a time than an entry should remove.
@@ -328,12 +312,6 @@ fn ranges(sorted: &[InboxSeq]) -> Vec<(InboxSeq, InboxSeq)> {
         }
     }
     ranges
-}
-
-/// Returns whether the inbox may be full before acknowledgements have waited their time.
-fn is_short_of_room(session: &Session) -> bool {
-    let (inbox, limits) = (&session.inbox, session.profile.limits);
-    inbox.len() + AMPLE_MESSAGES > limits.messages as usize || inbox.bytes() + AMPLE_BYTES > limits.bytes
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::batch::Waiter;
 use super::delivery::Deliveries;
-use super::{Leader, Term, flush_acknowledgements};
+use super::{Leader, Term};
 use crate::publish::{Pace, Reading};
 
 /// SUBSCRIBEs that may wait for the messages of one filter. Further ones get no copies of their own.
@@ -403,8 +403,6 @@ impl Leader {
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
         let bytes = usize::try_from(size.bytes).unwrap_or_default() + MESSAGE_BYTES * size.messages;
         let charge = term.readings.pace.window.charge(bytes + rest.client.len() + rest.filter.len());
-        // A fast client acknowledges many slices while acknowledgements are collected, and those would fill the memory of all queues.
-        flush_acknowledgements(term);
         term.batch.push(operation, Waiter::Retained(Box::new(rest), size, Arc::new(charge)));
     }
 
