@@ -293,7 +293,10 @@ fn check_user<N, G: Guard>(
 ) -> Result<(Option<Box<WillHead>>, Option<Seat>), Refusal> {
     let refused = |code, detail: &str| Refusal::answered(code, connect.protocol_version, detail.to_owned());
     if user.name().len() > USER_NAME_MAX {
-        return Err(refused(ReasonCode::BadUserNameOrPassword, "user name is longer than 1024 bytes"));
+        return Err(refused(
+            ReasonCode::BadUserNameOrPassword,
+            &format!("user name is longer than {USER_NAME_MAX} bytes"),
+        ));
     }
     if context.flapping.as_ref().is_some_and(|flapping| flapping.refuses(user.name(), client_id)) {
         return Err(refused(ReasonCode::Banned, "the client connects too often"));

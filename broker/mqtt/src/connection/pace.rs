@@ -23,7 +23,7 @@ use tracing::info;
 
 use super::Context;
 use super::quota::Seat;
-use super::shared_rate::SharedRate;
+use super::shared_rate::{SharedRate, Unit};
 
 /// Time whose worth of connections, publishes and bytes may come at once: devices send what they collected while they were
 /// offline.
@@ -135,7 +135,7 @@ impl Pace {
             }
         }
         if let Some(bytes) = &mut self.bytes {
-            bytes.take(u32::try_from(size).unwrap_or(u32::MAX), now);
+            bytes.take(Unit::Bytes.count(size), now);
         }
         let wait = self.publishes.iter().chain(&self.bytes).map(|bucket| bucket.wait(now)).max().unwrap_or_default();
         if !wait.is_zero() {

@@ -22,6 +22,16 @@ pub(super) enum Unit {
     Bytes,
 }
 
+impl Unit {
+    /// Returns what a packet of `size` bytes counts.
+    pub(super) fn count(self, size: usize) -> u32 {
+        match self {
+            Self::Packets => 1,
+            Self::Bytes => u32::try_from(size).unwrap_or(u32::MAX),
+        }
+    }
+}
+
 /// A bucket with its queue.
 #[derive(Debug)]
 pub(super) struct SharedRate {
@@ -45,13 +55,8 @@ impl SharedRate {
 
     /// Takes a packet of `size` bytes. Returns `false`, and takes nothing, if the bucket is empty, or if others wait for what it holds.
     pub(super) fn try_take(&self, size: usize, now: Instant) -> bool {
-        let mut bucket = self.bucket.lock();
         let kept = if Arc::strong_count(&self.waiting) > 1 { SURPLUS } else { Duration::ZERO };
-        let has_room = now.checked_sub(kept).is_some_and(|then| bucket.wait(then).is_zero());
-        if has_room {
-            bucket.take(self.count(size), now);
-        }
-        has_room
+        self.take_above(kept, size, now).is_ok()
     }
 
     /// Takes a packet of `size` bytes when those before it are taken and the bucket is not empty. The caller has to poll the future
@@ -62,26 +67,19 @@ impl SharedRate {
         }
         let _waiting = self.waiting.clone();
         let _turn = self.turn.lock().await;
-        while let Err(wait) = self.take_in_turn(size) {
+        while let Err(wait) = self.take_above(Duration::ZERO, size, Instant::now()) {
             sleep(wait).await;
         }
     }
 
-    /// Takes the first packet of the queue, or returns the time until the bucket is no longer empty.
-    fn take_in_turn(&self, size: usize) -> Result<(), Duration> {
-        let (mut bucket, now) = (self.bucket.lock(), Instant::now());
-        let wait = bucket.wait(now);
+    /// Takes a packet if the bucket holds more than it gains in the time `kept`. Otherwise returns the time until it does.
+    fn take_above(&self, kept: Duration, size: usize, now: Instant) -> Result<(), Duration> {
+        let mut bucket = self.bucket.lock();
+        let wait = now.checked_sub(kept).map_or(kept, |then| bucket.wait(then));
         if !wait.is_zero() {
             return Err(wait);
         }
-        bucket.take(self.count(size), now);
+        bucket.take(self.unit.count(size), now);
         Ok(())
-    }
-
-    fn count(&self, size: usize) -> u32 {
-        match self.unit {
-            Unit::Packets => 1,
-            Unit::Bytes => u32::try_from(size).unwrap_or(u32::MAX),
-        }
     }
 }
