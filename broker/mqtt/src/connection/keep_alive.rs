@@ -1,6 +1,6 @@
 //! The keep alive of one connection (MQTT 5, 3.1.2.10): the time after which a silent client counts as gone.
 //!
-//! Invariant: time in which the connection was not read does not count.
+//! Invariant: it begins again after a time in which the connection was not read.
 
 use std::time::Duration;
 

@@ -25,6 +25,7 @@ mod auth;
 mod checks;
 mod close;
 mod connack;
+mod deadlines;
 mod deliveries;
 mod denials;
 mod drain;

@@ -25,6 +25,7 @@ use super::aliases::{Aliases, SentAliases};
 use super::auth::Login;
 use super::checks::Checks;
 use super::close::{Closed, Ending};
+use super::deadlines::NO_DEADLINE;
 use super::deliveries::Deliveries;
 use super::denials::WillHead;
 use super::filters::Filters;
@@ -49,8 +50,8 @@ pub(super) const PACKETS_PER_TURN: usize = 64;
 pub(super) const TURN: Duration = Duration::from_millis(1);
 /// Unanswered requests other than publishes above which a client is not read.
 const HELD_REQUESTS_MAX: usize = 256;
-/// Duration of the timer while there is no deadline.
-const NO_DEADLINE: Duration = Duration::from_hours(24);
+/// Most turns in which a client is read after a pause, while events wait: about 1 MiB, or 4,096 packets.
+const CATCH_UP_TURNS: usize = 64;
 /// Longest time for which a stream is read after a write has failed.
 const REST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -137,7 +138,7 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     /// Events from the node.
     pub(super) events: events::Receiver,
     /// Keep alive timer.
-    keep_alive: KeepAlive,
+    pub(super) keep_alive: KeepAlive,
     /// What the client may still send; `None` if its rates are not limited.
     pub(super) pace: Option<Box<Pace>>,
     /// Time since which too many publishes are unacknowledged and none has been acknowledged; `None` if there are not.
@@ -275,19 +276,21 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let mut rules = pin!(changed(self.revision.clone()));
         let mut timer = pin!(sleep_until(Instant::now() + NO_DEADLINE));
         loop {
-            match self.turn(io).await {
-                Ok(false) => {}
-                Ok(true) => {
-                    yield_now().await;
-                    continue;
-                }
+            let has_more = match self.turn(io).await {
+                Ok(has_more) => has_more,
                 Err(ending) => return ending,
+            };
+            // One value for the whole wait, because other threads change the node's memory. The end of the stream must not be read
+            // while packets are buffered, and nothing else wakes the loop for those.
+            let readable = self.is_readable();
+            if !self.checks.is_empty() || (has_more && readable) {
+                yield_now().await;
+                continue;
             }
-            let due = self.deadline();
+            let due = self.deadline(readable);
             if due < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(due);
             }
-            let readable = self.is_readable();
             let wake = tokio::select! {
                 stream = progress(io, &mut self.input, &mut self.output, readable) => stream.map(Wake::Stream),
                 event = self.events.recv(), if self.output.has_room() => Ok(Wake::Event(event)),
@@ -314,18 +317,35 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
     }
 
-    /// Reads once after a wait in which the client was not read. The next message may fill the output again, and while large ones
-    /// wait the client's acknowledgements would never be read.
+    /// Reads what has arrived during a wait in which the client was not read. The next message may fill the output again, and while
+    /// large ones wait the client's acknowledgements would never be read.
     async fn catch_up<IO: AsyncRead + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
-        if !self.decode()? && self.is_readable() {
-            let read = peek_read(io, &mut self.input).await?;
-            self.context.observer.bytes_received(read);
+        // Without events the loop reads anyway. If they pile up meanwhile, QoS 0 messages would be dropped.
+        let tolerated = 1..self.events.waiting() + PACKETS_PER_TURN;
+        for _ in 0..CATCH_UP_TURNS {
+            let has_more = self.decode()?;
+            let has_input = self.is_readable() && (has_more || self.read_now(io).await?);
+            if !has_input || !tolerated.contains(&self.events.waiting()) {
+                break;
+            }
+            self.charge_memory()?;
+            yield_now().await;
         }
         Ok(())
     }
 
+    /// Reads once without waiting, and returns whether there were bytes. No complete packet may be buffered.
+    ///
+    /// # Errors
+    /// Returns the ending if the stream has ended or failed.
+    pub(super) async fn read_now<IO: AsyncRead + Unpin>(&mut self, io: &mut IO) -> Result<bool, Ending> {
+        let Some(progress) = peek_read(io, &mut self.input).await? else { return Ok(false) };
+        self.on_wake(Wake::Stream(progress))?;
+        Ok(true)
+    }
+
     /// Handles what is ready without waiting, then writes as much as the socket accepts. Returns whether packets may be
-    /// left that can be handled in another turn.
+    /// left in the buffer.
     async fn turn<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<bool, Ending> {
         while let Some(reply) = self.replies.next().now_or_never() {
             self.on_reply(reply)?;
@@ -341,8 +361,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
         self.watch_held_publishes();
         self.charge_memory()?;
-        // The write may have made room for packets that are buffered already: nothing else wakes the loop for them.
-        Ok(!self.checks.is_empty() || (has_more && self.is_readable()))
+        Ok(has_more)
     }
 
     fn on_wake(&mut self, wake: Wake) -> Result<(), Ending> {
@@ -431,56 +450,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     /// Returns whether the client's unacknowledged publishes exceed their bounds. They are bounded in number as well as
     /// in bytes, since MQTT 3.1.1 has no receive maximum.
-    fn holds_too_much(&self) -> bool {
+    pub(super) fn holds_too_much(&self) -> bool {
         let (limits, held) = (&self.context.limits, self.replies.held_publishes());
         held.count > usize::from(limits.receive_maximum) || held.bytes > limits.held_bytes_max
-    }
-
-    /// Starts or clears the stall timer of an MQTT 3.1.1 client. MQTT 5 clients have none: the receive maximum bounds
-    /// them.
-    fn watch_held_publishes(&mut self) {
-        if self.version == ProtocolVersion::V5 || !self.holds_too_much() {
-            self.stalled = None;
-        } else if self.stalled.is_none() {
-            self.stalled = Some(Instant::now());
-        }
-    }
-
-    /// Returns the earliest deadline: write timeout, stall timeout, keep alive, the end of a pause or of the client's token,
-    /// or a look at the node's memory.
-    fn deadline(&self) -> Instant {
-        let limits = &self.context.limits;
-        let write = self.output.stalled().map(|since| since + limits.write_timeout);
-        let stall = self.stalled.map(|since| since + limits.stall_timeout);
-        let silence = self.keep_alive.deadline().filter(|_| self.is_readable());
-        let pause = self.pace.as_deref().and_then(Pace::paused_until);
-        let deadlines = [write, stall, silence, pause, self.principal.ends(), self.memory.next_look()];
-        deadlines.into_iter().flatten().min().unwrap_or_else(|| Instant::now() + NO_DEADLINE)
-    }
-
-    /// Ends the connection if a deadline has passed.
-    async fn on_timer<IO: AsyncRead + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
-        let now = Instant::now();
-        let over = |since: Option<Instant>, bound: Duration| since.is_some_and(|since| now >= since + bound);
-        if over(self.output.stalled(), self.context.limits.write_timeout) {
-            return Err(Ending::silent(Closed::WriteTimeout, "client reads nothing"));
-        }
-        if over(self.stalled, self.context.limits.stall_timeout) {
-            let detail = "too many publishes are unacknowledged";
-            return Err(Ending::silent(Closed::PublishStalled, detail));
-        }
-        self.look_at_memory(now)?;
-        if self.keep_alive.deadline().is_none_or(|deadline| now < deadline) || !self.is_readable() {
-            return Ok(());
-        }
-        // Bytes that arrived while this task did not run count as activity of the client.
-        let read = peek_read(io, &mut self.input).await?;
-        self.context.observer.bytes_received(read);
-        self.decode()?;
-        if self.keep_alive.deadline().is_some_and(|deadline| now >= deadline) {
-            return Err(Ending::told(Closed::KeepAliveTimeout, ReasonCode::KeepAliveTimeout, "keep alive timed out"));
-        }
-        Ok(())
     }
 }
 

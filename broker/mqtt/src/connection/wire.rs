@@ -365,6 +365,12 @@ pub(super) enum Progress {
     Written,
 }
 
+impl Progress {
+    fn of_read(count: usize) -> Self {
+        if count == 0 { Self::Ended } else { Self::Read(count) }
+    }
+}
+
 /// Waits until everything is written or, if `read` is set, until bytes were read.
 pub(super) async fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
     io: &mut IO,
@@ -382,7 +388,7 @@ pub(super) async fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
             return Poll::Pending;
         }
         let count = ready!(input.poll_read(io, cx))?;
-        Poll::Ready(Ok(if count == 0 { Progress::Ended } else { Progress::Read(count) }))
+        Poll::Ready(Ok(Progress::of_read(count)))
     })
     .await
 }
@@ -399,16 +405,17 @@ pub(super) async fn offer<IO: AsyncWrite + Unpin>(io: &mut IO, output: &mut Outp
     .await
 }
 
-/// Reads once without waiting and returns the number of bytes; 0 if there are none.
-pub(super) async fn peek_read<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut Input) -> io::Result<usize> {
+/// Reads once without waiting. Returns `None` if nothing has arrived.
+pub(super) async fn peek_read<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut Input) -> io::Result<Option<Progress>> {
     poll_fn(|cx| match input.poll_read(io, cx) {
-        Poll::Ready(read) => Poll::Ready(read),
-        Poll::Pending => Poll::Ready(Ok(0)),
+        Poll::Ready(read) => Poll::Ready(read.map(|count| Some(Progress::of_read(count)))),
+        Poll::Pending => Poll::Ready(Ok(None)),
     })
     .await
 }
 
-/// Like [`peek_read`], unless bytes are buffered. Returns `None` if the stream has ended with nothing left to decode.
+/// Reads once without waiting, unless bytes are buffered, and returns the number of new bytes; `None` if the stream has ended with
+/// nothing left to decode.
 pub(super) async fn peek_open<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut Input) -> Option<usize> {
     if !input.bytes.is_empty() {
         return Some(0);

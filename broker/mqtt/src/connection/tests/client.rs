@@ -79,6 +79,11 @@ impl Client {
         self.io.write_all(bytes).await.unwrap();
     }
 
+    /// Closes the writing side.
+    pub(super) async fn shutdown(&mut self) {
+        self.io.shutdown().await.unwrap();
+    }
+
     /// Reads whatever bytes are available, and returns their number.
     pub(super) async fn take_some(&mut self) -> usize {
         let mut bytes = [0; 512];

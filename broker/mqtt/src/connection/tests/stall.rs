@@ -222,3 +222,41 @@ async fn a_client_is_read_between_large_messages_that_come_faster_than_it_takes_
     }
     assert!(messages <= 2, "{messages} messages came before the answer");
 }
+
+/// Returns a client with a stream that buffers 256 KiB each way, to which twenty messages of 1 MiB are on their way.
+async fn behind_large_messages(bench: &Bench) -> Client {
+    let mut client = Client::new(bench.stream(256 << 10), V5);
+    client.send(Packet::Connect(Box::new(connect(V5)))).await;
+    client.connack().await;
+    for _ in 0..20 {
+        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 1 << 20))).await;
+    }
+    client.recv().await;
+    client
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_is_read_to_the_end_of_what_it_has_sent_between_two_large_messages() {
+    let bench = Bench::new();
+    let mut client = behind_large_messages(&bench).await;
+    for _ in 0..1000 {
+        client.send(Packet::PingReq).await;
+    }
+    let (mut messages, mut answers) = (0, 0);
+    while answers < 1000 {
+        *if client.recv().await == Packet::PingResp { &mut answers } else { &mut messages } += 1;
+    }
+    assert!(messages <= 2, "{messages} messages came before the last answer");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_the_stream_is_noticed_between_two_large_messages() {
+    let bench = Bench::new();
+    let mut client = behind_large_messages(&bench).await;
+    client.shutdown().await;
+    let mut messages = 0;
+    while client.next().await.is_some() {
+        messages += 1;
+    }
+    assert!(messages <= 2, "{messages} messages came before the close");
+}

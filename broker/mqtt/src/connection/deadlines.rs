@@ -1,0 +1,64 @@
+//! The deadlines of an open connection, which share one timer.
+
+use std::time::Duration;
+
+use covey_codec::{ProtocolVersion, ReasonCode};
+use tokio::io::AsyncRead;
+use tokio::time::Instant;
+
+use super::close::{Closed, Ending};
+use super::guard::{Guard, Principal};
+use super::open::Connection;
+use super::pace::Pace;
+use crate::session::Sessions;
+
+/// Duration of the timer while there is no deadline.
+pub(super) const NO_DEADLINE: Duration = Duration::from_hours(24);
+
+impl<N: Sessions, G: Guard> Connection<N, G> {
+    /// Starts or clears the stall timer of an MQTT 3.1.1 client. MQTT 5 clients have none: the receive maximum bounds
+    /// them.
+    pub(super) fn watch_held_publishes(&mut self) {
+        if self.version == ProtocolVersion::V5 || !self.holds_too_much() {
+            self.stalled = None;
+        } else if self.stalled.is_none() {
+            self.stalled = Some(Instant::now());
+        }
+    }
+
+    /// Returns the earliest deadline: write timeout, stall timeout, keep alive, the end of a pause or of the client's token,
+    /// or a look at the node's memory.
+    pub(super) fn deadline(&self, is_readable: bool) -> Instant {
+        let limits = &self.context.limits;
+        let write = self.output.stalled().map(|since| since + limits.write_timeout);
+        let stall = self.stalled.map(|since| since + limits.stall_timeout);
+        let silence = self.keep_alive.deadline().filter(|_| is_readable);
+        let pause = self.pace.as_deref().and_then(Pace::paused_until);
+        let deadlines = [write, stall, silence, pause, self.principal.ends(), self.memory.next_look()];
+        deadlines.into_iter().flatten().min().unwrap_or_else(|| Instant::now() + NO_DEADLINE)
+    }
+
+    /// Ends the connection if a deadline has passed.
+    pub(super) async fn on_timer<IO: AsyncRead + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
+        let now = Instant::now();
+        let over = |since: Option<Instant>, bound: Duration| since.is_some_and(|since| now >= since + bound);
+        if over(self.output.stalled(), self.context.limits.write_timeout) {
+            return Err(Ending::silent(Closed::WriteTimeout, "client reads nothing"));
+        }
+        if over(self.stalled, self.context.limits.stall_timeout) {
+            let detail = "too many publishes are unacknowledged";
+            return Err(Ending::silent(Closed::PublishStalled, detail));
+        }
+        self.look_at_memory(now)?;
+        if self.keep_alive.deadline().is_none_or(|deadline| now < deadline) || !self.is_readable() {
+            return Ok(());
+        }
+        // Bytes that arrived while this task did not run count as activity of the client.
+        self.read_now(io).await?;
+        self.decode()?;
+        if self.keep_alive.deadline().is_some_and(|deadline| now >= deadline) {
+            return Err(Ending::told(Closed::KeepAliveTimeout, ReasonCode::KeepAliveTimeout, "keep alive timed out"));
+        }
+        Ok(())
+    }
+}
