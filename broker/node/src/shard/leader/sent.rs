@@ -32,7 +32,7 @@ impl Sent {
 }
 
 /// Returns whether the message has QoS 2 and its PUBREC is not committed.
-fn awaits_pubrec(slot: &Slot) -> bool {
+pub(super) fn awaits_pubrec(slot: &Slot) -> bool {
     slot.qos == QoS::ExactlyOnce && !slot.received
 }
 

@@ -11,7 +11,7 @@ use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::bodies::{ReadBody, item};
-use super::sent::{Sent, SentMessages};
+use super::sent::{Sent, SentMessages, awaits_pubrec};
 use crate::session::PACKET_IDS;
 use crate::shard::link::LinkId;
 use crate::shard::wire::{FromShard, HeldSession, Item};
@@ -44,6 +44,8 @@ struct Outgoing {
     bytes: usize,
     /// QoS 2 messages that were delivered as if a former leader or link had sent them. At most [`MAX_WINDOW`] can have begun.
     inherited: u16,
+    /// QoS 2 messages before `next` whose PUBREC or removal may not be committed, oldest first.
+    unreceived: Vec<InboxSeq>,
     /// Window of its link.
     read_window: Budget,
     /// Whether it is among those that wait until a message can be read.
@@ -52,6 +54,36 @@ struct Outgoing {
     searched: InboxSeq,
     /// Sequence number behind the last one that was found.
     end_of_retained: InboxSeq,
+}
+
+impl Outgoing {
+    /// Returns whether the window has room for a delivery of this message.
+    fn has_room(&self, sequence: InboxSeq, session: &Session) -> bool {
+        // Packet ids repeat after `PACKET_IDS` sequence numbers. A new leader would send the head again under its id.
+        self.unacknowledged.len() < self.window
+            && self.bytes < MAX_UNACKNOWLEDGED_BYTES
+            && sequence.since(session.inbox.head()) < PACKET_IDS
+    }
+
+    /// Returns whether the next QoS 2 message may be sent. A new leader completes only the first [`MAX_WINDOW`] of the inbox that have
+    /// no PUBREC, and expired or withheld ones count there until their removal is committed.
+    fn may_begin_qos2(&mut self, session: &Session) -> bool {
+        if self.unreceived.len() >= usize::from(MAX_WINDOW) {
+            self.forget_received(session);
+        }
+        self.unreceived.len() < usize::from(MAX_WINDOW)
+    }
+
+    /// Removes from `unreceived` the messages whose PUBREC or removal is committed, until [`MAX_WINDOW`] others are found.
+    fn forget_received(&mut self, session: &Session) {
+        let (most, mut found) = (usize::from(MAX_WINDOW), 0);
+        self.unreceived.retain(|sequence| {
+            let stays = found >= most || session.inbox.get(*sequence).is_some_and(|slot| awaits_pubrec(&slot));
+            found += usize::from(stays);
+            stays
+        });
+        self.unreceived.shrink_to(2 * self.unreceived.len().max(most));
+    }
 }
 
 /// Deliveries of all sessions in one term.
@@ -123,6 +155,7 @@ impl Deliveries {
                     unacknowledged: BTreeMap::new(),
                     bytes: 0,
                     inherited: 0,
+                    unreceived: Vec::new(),
                     read_window: self.read_windows.entry(link).or_insert_with(window).clone(),
                     is_postponed: false,
                     searched: session.inbox.head(),
@@ -250,22 +283,21 @@ impl Deliveries {
         if session.profile.owner != outgoing.owner {
             return Vec::new();
         }
+        // Only messages that have expired make it this long.
+        if outgoing.unreceived.len() > usize::from(MAX_WINDOW) {
+            outgoing.forget_received(session);
+        }
         let (mut items, mut expired, mut is_cut_short) = (Vec::new(), Vec::new(), false);
         for (sequence, slot) in session.inbox.from(outgoing.next) {
-            // Packet ids repeat after `PACKET_IDS` sequence numbers. A new leader would send the head again under its id.
-            if is_cut_short
-                || outgoing.unacknowledged.len() >= outgoing.window
-                || outgoing.bytes >= MAX_UNACKNOWLEDGED_BYTES
-                || sequence.since(session.inbox.head()) >= PACKET_IDS
-            {
+            if is_cut_short || !outgoing.has_room(sequence, session) {
                 break;
             }
-            outgoing.next = sequence.next();
             let sent = self.sent.before(id, session, sequence, &slot);
             let is_inherited =
                 sent != Sent::Yes && outgoing.inherited < MAX_WINDOW && self.sent.may_have_begun(id, sequence, &slot);
             let assumed = if is_inherited { Sent::Yes } else { sent };
             match item(sequence, &slot, assumed, self.now, state, bodies, &outgoing.read_window) {
+                Ok(Some(_)) if awaits_pubrec(&slot) && !outgoing.may_begin_qos2(session) => break,
                 Ok(Some(item)) => {
                     outgoing.inherited += u16::from(is_inherited);
                     let size = item.body.as_ref().map_or(0, Bytes::len) + size_of_val(slot.identifiers.as_slice());
@@ -281,10 +313,12 @@ impl Deliveries {
                 }
                 // The link has no room, or the body's row is not readable yet.
                 Err(()) => {
-                    outgoing.next = sequence;
                     is_cut_short = true;
+                    break;
                 }
             }
+            outgoing.next = sequence.next();
+            outgoing.unreceived.extend(awaits_pubrec(&slot).then_some(sequence));
         }
         if is_cut_short && !std::mem::replace(&mut outgoing.is_postponed, true) {
             self.postponed.push_back(id);

@@ -236,6 +236,26 @@ fn an_expired_qos_2_delivery_that_the_current_connection_may_have_begun_is_left_
 }
 
 #[test]
+fn a_qos_2_delivery_begins_only_among_those_that_a_new_leader_would_complete_4_3_3_10() {
+    for (expired, is_sent_at_once) in [(MAX_WINDOW - 1, true), (MAX_WINDOW, false), (1000, false)] {
+        let mut world = World { qos: QoS::ExactlyOnce, ..World::new(MAX_WINDOW) };
+        // They arrive at time 0.
+        world.deliveries.advance(11_000);
+        assert_eq!(world.publish(expired.into(), Some(10)), []);
+        let (at_once, later) = (world.publish(1, Some(60)), world.commit());
+        assert_eq!((at_once.len(), later.len()), if is_sent_at_once { (1, 0) } else { (0, 1) }, "{expired}");
+    }
+}
+
+#[test]
+fn qos_2_messages_that_have_expired_are_forgotten_with_their_removal() {
+    let mut world = World { qos: QoS::ExactlyOnce, ..World::new(MAX_WINDOW) };
+    world.publish(1000, Some(0));
+    world.commit();
+    assert!(world.deliveries.sessions.values().all(|outgoing| outgoing.unreceived.is_empty()));
+}
+
+#[test]
 fn only_the_deliveries_to_the_owner_that_has_lost_its_session_end() {
     let mut world = World::new(9);
     world.publish(1, None);
