@@ -24,6 +24,11 @@ impl Window {
         repeated
     }
 
+    /// Returns whether a number was seen or is below the floor.
+    pub fn has(&self, number: u64) -> bool {
+        number < self.floor || self.numbers.contains(&number)
+    }
+
     /// Removes a number, so that it is new again, unless it is below the floor.
     pub fn forget(&mut self, number: u64) {
         self.numbers.remove(&number);
@@ -57,6 +62,7 @@ mod tests {
                 highest = highest.max(floor);
                 let expected = number < highest || history.contains(&number);
                 prop_assert_eq!(window.is_repeated(number, floor), expected);
+                prop_assert!(window.has(number) && !window.has(20));
                 history.insert(number);
                 if forget {
                     window.forget(number);

@@ -207,6 +207,7 @@ impl Parts {
             node: id,
             config: config.clone(),
             lease: lease.clone(),
+            format_level: format_level.clone(),
             router: router.clone(),
             retained: retained.clone(),
             registry,

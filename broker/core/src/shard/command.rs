@@ -179,6 +179,11 @@ pub enum Operation {
     ///
     /// Written by a recovery, whatever the format level. Outcome: [`Outcome::Done`].
     Recover,
+    /// Makes sure that no copy of a QoS 2 publish is queued from now on, before its publisher is told of a refusal.
+    ///
+    /// Proposed for a repeated publish, whose earlier copies may still be on their way. Outcome: [`Outcome::Known`], `false` if an
+    /// inbox has taken one of them.
+    Refuse(Once),
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.

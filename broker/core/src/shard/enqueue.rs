@@ -15,6 +15,9 @@ use crate::rows::{self, Rows};
 use crate::subscriptions::{self, Match};
 use crate::topic::{Name, SplitName};
 
+/// Format level from which a shard applies [`Operation::Refuse`](super::Operation::Refuse), and forgets the number of a QoS 2 publish
+/// that has matched nothing.
+pub const FINAL_REFUSALS: u32 = 9;
 /// Bytes that a queued message is charged besides its body and topic.
 const SLOT_BYTES: usize = 64;
 
@@ -61,12 +64,20 @@ impl ShardState {
         if let Some(answer) = self.check_number(sender) {
             return answer;
         }
-        if let Some(once) = &publication.once
-            && self.keys.is_repeated(once, self.header.time, rows)
-        {
+        let (matched, accepted) = match &publication.once {
+            Some(once) if self.keys.is_refused(once) => (1, 0),
             // The message was counted before, perhaps under another sender. Its true count is not kept.
-            return Outcome::Enqueued { matched: 1, accepted: 1 };
+            Some(once) if self.keys.is_repeated(once, self.header.time, rows) => (1, 1),
+            _ => self.offer(publication, rows),
+        };
+        if matched > 0 && accepted == 0 {
+            self.senders.entry(sender.node).or_default().rejected.insert(sender.number);
         }
+        Outcome::Enqueued { matched, accepted }
+    }
+
+    /// Queues a new message. Returns the number of inboxes that it has matched, and of those that had room.
+    fn offer(&mut self, publication: Publication, rows: &mut dyn Rows) -> (u32, u32) {
         let matches = self.matching(&publication);
         let once = publication.once.clone();
         let matched = u32::try_from(matches.len()).unwrap_or(u32::MAX);
@@ -74,14 +85,13 @@ impl ShardState {
         if accepted < matched {
             self.effects.push(Effect::Missed(u64::from(matched - accepted)));
         }
-        if matched > 0 && accepted == 0 {
-            self.senders.entry(sender.node).or_default().rejected.insert(sender.number);
-            // No inbox has the message, so a resend by the publisher is not a repetition.
-            if let Some(once) = once {
-                self.keys.forget(&once, rows);
-            }
+        // A repetition counts as queued. If no inbox here has the message, that would hide the refusal of this shard or another.
+        if let Some(once) = once.filter(|_| accepted == 0)
+            && (matched > 0 || (self.format_level >= FINAL_REFUSALS && !once.is_will()))
+        {
+            self.keys.forget(&once, rows);
         }
-        Outcome::Enqueued { matched, accepted }
+        (matched, accepted)
     }
 
     /// Checks the sequence number. Returns the outcome for a duplicate, a gap or an ended epoch; `None` if this is the

@@ -341,4 +341,5 @@ fn bounded_entries(samples: &mut Samples) {
     samples.row("row.u", &rows[&subscription_key(1, "a/#")]);
     samples.add("Operation.LimitQueues", &Operation::LimitQueues(super::QueueLimits { backlogs: 1105, all: 1106 }));
     samples.add("Operation.Recover", &Operation::Recover);
+    samples.add("Operation.Refuse", &Operation::Refuse(Once { key: "q:c:1".into(), number: 3, floor: 2 }));
 }

@@ -1,4 +1,4 @@
-//! Exactly-once keys of a shard: which wills and QoS 2 publishes it has queued.
+//! Exactly-once keys of a shard: which wills and QoS 2 publishes it has queued, and which it has refused permanently.
 //!
 //! Invariants: the work for a message does not grow with the number of keys, and every replica forgets the same keys.
 
@@ -70,6 +70,24 @@ impl Keys {
         }
     }
 
+    /// Records a number as refused, unless a queue has its message. Returns whether it is refused.
+    pub(super) fn refuse(&mut self, once: &Once, now: u64, rows: &mut dyn Rows) -> bool {
+        let is_taken = self.has(&once.key, once.number);
+        if !is_taken {
+            self.is_repeated(&Once { key: refusals_of(&once.key).into(), ..*once }, now, rows);
+        }
+        !is_taken
+    }
+
+    /// Returns whether [`refuse`](Self::refuse) has recorded the number.
+    pub(super) fn is_refused(&self, once: &Once) -> bool {
+        self.has(&refusals_of(&once.key), once.number) && !self.has(&once.key, once.number)
+    }
+
+    fn has(&self, key: &str, number: u64) -> bool {
+        self.seen.get(key).is_some_and(|seen| seen.window.has(number))
+    }
+
     /// Drops the keys that were unused for the longest time, until those of each kind are charged at most `bytes`.
     pub(super) fn shrink_to(&mut self, bytes: u64, now: u64, rows: &mut dyn Rows) {
         // A replica that was restarted has none in `old` yet.
@@ -132,6 +150,11 @@ fn is_old(used: u64, now: u64) -> bool {
     #[cfg(test)]
     tests::EXAMINED.set(tests::EXAMINED.get() + 1);
     used.saturating_add(KEPT) < now
+}
+
+/// Returns the key that has the refused numbers of another one. If it is dropped first, those count as new, and never as queued.
+fn refusals_of(key: &str) -> String {
+    ["r:", key].concat()
 }
 
 fn size(key: &str, seen: &Seen) -> u64 {

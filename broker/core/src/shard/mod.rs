@@ -37,7 +37,7 @@ pub use command::{
     Claim, Claimed, End, Enqueue, Entry, Join, Once, Operation, Outcome, Publication, SenderSeq, Subscribed,
     Subscription, WantRetained, Will,
 };
-pub use enqueue::Qos0Receivers;
+pub use enqueue::{FINAL_REFUSALS, Qos0Receivers};
 pub use quota::{BOUNDED_FILTERS, GUARANTEED, QueueLimits};
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};

@@ -201,6 +201,7 @@ impl ShardState {
             Operation::Withdraw { client, holder } => self.withdraw(client, holder, rows),
             Operation::Sweep => Outcome::Done,
             Operation::Recover => self.recover(rows),
+            Operation::Refuse(once) => Outcome::Known(self.keys.refuse(&once, self.header.time, rows)),
             Operation::LimitSubscriptions { bytes } => self.limit_subscriptions(bytes, rows),
             Operation::LimitQueues(limits) => self.limit_queues(limits, rows),
             Operation::HasSubscription { client, filter } => {

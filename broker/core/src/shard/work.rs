@@ -62,6 +62,7 @@ impl ShardState {
                 self.session_of(client).map_or(0, |(_, session)| session.receiving.numbers.len() / IDS_PER_WORK)
             }
             Operation::Pubrec { .. }
+            | Operation::Refuse(_)
             | Operation::WillDue { .. }
             | Operation::WillDone { .. }
             | Operation::Join(_)

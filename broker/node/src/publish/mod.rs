@@ -1,15 +1,17 @@
 //! Publishing: from a message of a client, or a will, to the shards, peers and local sessions that it matches.
 
 pub(crate) mod message;
+mod pending_ack;
 mod read_index;
 mod retained;
 mod retained_queue;
 mod route;
 mod will;
 
+pub(crate) use pending_ack::PendingAck;
 pub(crate) use retained::{Pace, Reading, RetainedMessages};
 pub(crate) use retained_queue::Job;
-pub(crate) use route::{Attempt, PendingAck, Router, Unrouted};
+pub(crate) use route::{Attempt, Router, Unrouted};
 pub(crate) use will::WillPublisher;
 #[cfg(test)]
 pub(crate) use will::allow_for_receipts;

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_codec::QoS;
-use covey_core::shard::{Outcome, Publication};
+use covey_core::shard::Publication;
 use covey_core::topic::Name;
 use covey_mqtt::budget::Budget;
-use covey_mqtt::session::{Message, Published};
+use covey_mqtt::session::Message;
 use covey_types::{NodeEpoch, ShardId};
-use tokio::sync::oneshot;
 
 use super::message;
+use super::pending_ack::{PendingAck, Receipt};
 use crate::Observer;
 use crate::lease::Lease;
 use crate::session::Registry;
@@ -25,17 +25,6 @@ use crate::shard;
 use crate::state::MetaReplica;
 use crate::transient::{Outgoing, Peers};
 use crate::window::Dropped;
-
-/// Receipts that a routed message waits for.
-#[derive(Debug, Default)]
-pub(crate) struct PendingAck {
-    /// Outcomes of shards.
-    shards: Vec<oneshot::Receiver<Outcome>>,
-    /// Receipts of peers: the number of their transient sessions that matched.
-    peers: Vec<oneshot::Receiver<u32>>,
-    /// Receivers that need no receipt: local sessions, shards and peers that get it at QoS 0.
-    matched: u32,
-}
 
 /// Reason why a message was sent to no receiver.
 #[derive(Debug)]
@@ -115,7 +104,7 @@ impl Router {
         let Ok(name) = message.topic.parse::<Name>() else { return Ok(PendingAck::default()) };
         let receivers = self.receivers(&name, message.qos, attempt, epoch)?;
         let mut pending = self.send(receivers, message, attempt, epoch);
-        pending.matched += self.sessions.deliver(&name, message);
+        pending.note_transient(self.sessions.deliver(&name, message));
         Ok(pending)
     }
 
@@ -135,7 +124,7 @@ impl Router {
         if !receivers.shards.is_empty() || !receivers.peers.is_empty() {
             pending = self.send(receivers, &message::publication(message, publisher), Attempt::First, epoch);
         }
-        pending.matched += self.sessions.deliver_at_once(&name, message, publisher);
+        pending.note_transient(self.sessions.deliver_at_once(&name, message, publisher));
         Ok(pending)
     }
 
@@ -165,14 +154,14 @@ impl Router {
 
     fn send(&self, receivers: Receivers, message: &Publication, attempt: Attempt, epoch: NodeEpoch) -> PendingAck {
         let mut pending = PendingAck::default();
-        for (shard, qos) in receivers.shards {
-            let Some(shard) = self.shards.get(shard.index()) else { continue };
+        for (id, qos) in receivers.shards {
+            let Some(shard) = self.shards.get(id.index()) else { continue };
             if qos.min(message.qos) > QoS::AtMostOnce {
-                pending.shards.push(shard.enqueue(epoch, message.clone(), attempt));
+                pending.shards.push((id, shard.enqueue(epoch, message.clone(), attempt)));
                 continue;
             }
             // QoS 0 needs no commit.
-            pending.matched += 1;
+            pending.note(Receipt::AtQos0);
             if attempt != Attempt::Repeated {
                 self.count(shard.send_qos0(message));
             }
@@ -181,7 +170,11 @@ impl Router {
             let qos = qos.min(message.qos);
             if qos == QoS::AtMostOnce {
                 let sent = peer.send_qos0(Publication { qos, ..message.clone() });
-                pending.matched += u32::from(sent != Err(Dropped::Unreachable));
+                pending.note(match sent {
+                    Ok(()) => Receipt::Taken,
+                    Err(Dropped::WindowFull) => Receipt::AtQos0,
+                    Err(Dropped::Unreachable) => Receipt::Unmatched,
+                });
                 self.count(sent);
             } else {
                 pending.peers.push(peer.send(message.clone()));
@@ -196,29 +189,5 @@ impl Router {
             Err(Dropped::Unreachable) => self.observer.dropped_unreachable(),
             Err(Dropped::WindowFull) => self.observer.dropped_unrouted(),
         }
-    }
-}
-
-impl PendingAck {
-    /// Waits for all receipts and returns what the publisher is answered; `None` if the epoch ended first, so that the
-    /// outcome is unknown.
-    pub(crate) async fn outcome(self) -> Option<Published> {
-        let (mut matched, mut accepted) = (self.matched, self.matched);
-        for shard in self.shards {
-            if let Outcome::Enqueued { matched: here, accepted: taken } = shard.await.ok()? {
-                matched += here;
-                accepted += taken;
-            }
-        }
-        for peer in self.peers {
-            let here = peer.await.ok()?;
-            matched += here;
-            accepted += here;
-        }
-        Some(match (matched, accepted) {
-            (0, _) => Published::NoMatchingSubscribers,
-            (_, 0) => Published::QuotaExceeded,
-            _ => Published::Accepted,
-        })
     }
 }

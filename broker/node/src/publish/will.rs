@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::message;
+use super::pending_ack::PendingAck;
 use super::retained::RetainedMessages;
-use super::route::{Attempt, PendingAck, Router, Unrouted};
+use super::route::{Attempt, Router, Unrouted};
 use crate::lease::Lease;
 use crate::transient::Peers;
 

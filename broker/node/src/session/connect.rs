@@ -175,6 +175,7 @@ impl NodeSessions {
             owner: claimed.owner,
             epoch,
             connection,
+            version: request.version,
             has_will: request.will.is_some(),
             events,
             state: Mutex::new(state),

@@ -15,6 +15,7 @@ use super::unanswered::Unanswered;
 use super::will_wait::WillWait;
 use crate::Observer;
 use crate::lease::{EpochOver, Lease};
+use crate::membership::FormatLevel;
 use crate::publish::{RetainedMessages, Router};
 use crate::shard::ShardClient;
 use crate::tasks::Tasks;
@@ -28,6 +29,8 @@ pub(crate) struct SessionContext {
     pub(crate) config: Arc<Config>,
     /// This node's epoch and lease.
     pub(crate) lease: Arc<Lease>,
+    /// Which operations all members can apply.
+    pub(crate) format_level: FormatLevel,
     /// Sends publishes to their receivers.
     pub(crate) router: Arc<Router>,
     /// Stores retained messages, and reads them for new subscriptions.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use covey_codec::{MqttStr, QoS};
+use covey_codec::{MqttStr, ProtocolVersion, QoS};
 use covey_core::topic::SplitName;
 use covey_mqtt::budget::{Backlog, Room};
 use covey_mqtt::events;
@@ -37,6 +37,8 @@ pub(super) struct LocalSession {
     pub(super) epoch: NodeEpoch,
     /// The connection, as in the claim.
     pub(super) connection: ConnectionId,
+    /// MQTT version of the connection.
+    pub(super) version: ProtocolVersion,
     /// Whether the claim had a will.
     pub(super) has_will: bool,
     /// Events for the connection.

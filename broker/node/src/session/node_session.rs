@@ -4,7 +4,7 @@ use std::future::{Future, ready};
 use std::sync::Arc;
 
 use covey_codec::topic::is_shared;
-use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
+use covey_codec::{MqttStr, PacketId, ProtocolVersion, QoS, ReasonCode};
 use covey_core::shard::{End, Operation, Outcome};
 use covey_mqtt::session::{
     Close, Ended, Message, Published, REQUESTED_FILTER_BYTES, Session, Subscription, exchange_bytes,
@@ -21,6 +21,7 @@ use super::local::{LocalSession, SessionState};
 use super::publish_queue::{Overfull, PublishQueue, QueuedPublish, Routed};
 use crate::channel::reply;
 use crate::clock::whole_seconds;
+use crate::membership::FormatLevel;
 use crate::publish::PendingAck;
 use crate::shard::{Acknowledgement, ShardClient};
 
@@ -103,6 +104,12 @@ impl NodeSession {
         self.shard().call_charged(operation, self.context.budget.charge(exchange_bytes(&self.local.client)))
     }
 
+    /// Returns whether a refused QoS 2 publish has ended, so that the next PUBLISH with its packet id is another message
+    /// ([MQTT-4.3.3-9]). A client of MQTT 3.1.1 is not told of the refusal, and repeats the same message.
+    pub(super) fn is_refusal_final(&self) -> bool {
+        self.local.version == ProtocolVersion::V5 || !self.context.format_level.is_at_least(FormatLevel::FINAL_REFUSALS)
+    }
+
     /// Waits for a valid lease and returns the value; pending forever if the epoch ended, so that nothing is
     /// acknowledged.
     async fn when_leased<T>(&self, value: T) -> T {
@@ -140,9 +147,9 @@ impl Session for NodeSession {
                 Some(Routed::Repeated) => Some(Published::Accepted),
                 None => None,
             };
-            // A refused QoS 2 publish has ended ([MQTT-4.3.3-9]): the next PUBLISH with its packet id is another
-            // message.
-            if let (Some(Published::QuotaExceeded), Some(id)) = (&published, packet_id) {
+            if let (Some(Published::QuotaExceeded), Some(id)) = (&published, packet_id)
+                && session.is_refusal_final()
+            {
                 session.release(id).await;
             }
             // No answer without a lease, and none if the outcome is unknown.

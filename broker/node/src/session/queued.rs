@@ -16,12 +16,13 @@ use super::node_session::NodeSession;
 use super::publish_queue::{QueuedPublish, Reservation, Routed};
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
-use crate::publish::{Attempt, Unrouted, message};
+use crate::membership::FormatLevel;
+use crate::publish::{Attempt, PendingAck, Unrouted, message};
 
 /// Most publishes of a session whose commits overlap.
 const MAX_TOGETHER: usize = 64;
-/// Most QoS 2 numbers of a session below its last one that shards and nodes remember. A client that never releases a packet
-/// id would make them remember all later ones.
+/// QoS 2 numbers of a session that shards and nodes remember besides those of its unanswered publishes. A client that never releases
+/// a packet id would make them remember all later ones.
 const MAX_REMEMBERED: u64 = 4096;
 
 /// A publish whose commits are done.
@@ -148,10 +149,15 @@ impl NodeSession {
             Ok((publication, attempt, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
                 match self.context.router.route(&publication, attempt, self.local.epoch) {
-                    Ok(pending) => match retaining {
-                        Some(retaining) => break Routed::Retained(retaining.share(pending), retaining),
-                        None => break Routed::Pending(pending),
-                    },
+                    Ok(mut pending) => {
+                        if attempt == Attempt::Repeated {
+                            self.guard_against_earlier_copies(&mut pending, publication.once);
+                        }
+                        match retaining {
+                            Some(retaining) => break Routed::Retained(retaining.share(pending), retaining),
+                            None => break Routed::Pending(pending),
+                        }
+                    }
                     Err(Unrouted::NoLease) => {}
                     Err(Unrouted::NoRoom(window)) => self.until_room(&window).await?,
                 }
@@ -160,6 +166,14 @@ impl NodeSession {
         };
         reply(committed.routed, routed);
         Some(())
+    }
+
+    /// Keeps a copy that a former connection has sent from being queued after the client is told of a refusal.
+    fn guard_against_earlier_copies(&self, pending: &mut PendingAck, once: Option<Once>) {
+        let can_refuse = self.context.format_level.is_at_least(FormatLevel::FINAL_REFUSALS);
+        if let Some(once) = once.filter(|_| can_refuse && self.is_refusal_final()) {
+            pending.make_refusal_final(once, &self.context.router.shards);
+        }
     }
 
     /// Waits until the lease is valid. Returns `None` if the epoch or the connection ends first: the client may have gone to
@@ -190,6 +204,7 @@ impl NodeSession {
         let store =
             move |publication: &Publication| session.context.retained.store(session.local.epoch, publication, is_empty);
         let (local, observer) = (self.local.clone(), self.context.observer.clone());
+        let receive_maximum = self.context.config.mqtt.receive_maximum;
         let retaining = message.retain.then(|| RetainingGuard::new(&self.queue, &message.topic));
         // With a packet id it is stored only after that turned out to be new.
         let mut stored = (message.retain && reservation.is_none()).then(|| store(&publication));
@@ -200,10 +215,10 @@ impl NodeSession {
                 Some(Reservation::Repeated) => return Some(Committed { publish: Err(Routed::Repeated), routed }),
                 Some(Reservation::Requested(answer)) => match answer.await.ok()? {
                     Outcome::Qos2Begun { number, floor, created_by } => {
-                        publication.once = Some(once(&local.client, created_by, number, floor));
+                        publication.once = Some(once(&local.client, created_by, number, floor, receive_maximum));
                     }
                     Outcome::Qos2Repeated { number, floor, created_by } => {
-                        publication.once = Some(once(&local.client, created_by, number, floor));
+                        publication.once = Some(once(&local.client, created_by, number, floor, receive_maximum));
                         attempt = Attempt::Repeated;
                     }
                     Outcome::Known(false) => return Some(Committed { publish: Err(Routed::Refused), routed }),
@@ -244,9 +259,9 @@ impl NodeSession {
 }
 
 /// Returns the key for exactly-once delivery of a QoS 2 publish. `floor` is the lowest number that the client has not released.
-/// A client repeats what it has not released in order and before it sends more, so what lies far below was routed.
-fn once(client: &str, created_by: OwnerEpoch, number: u64, floor: u64) -> Once {
-    let floor = floor.max(number.saturating_sub(MAX_REMEMBERED));
+/// At most about `receive_maximum` publishes follow one that has no answer, so what lies far below was taken.
+fn once(client: &str, created_by: OwnerEpoch, number: u64, floor: u64, receive_maximum: u16) -> Once {
+    let floor = floor.max(number.saturating_sub(MAX_REMEMBERED + u64::from(receive_maximum)));
     Once { key: format!("q:{client}:{created_by}").into(), number, floor }
 }
 
@@ -260,11 +275,16 @@ mod tests {
     fn a_packet_id_that_is_never_released_does_not_make_all_later_numbers_remembered() {
         let mut window = Window::default();
         let mut is_repeated = |number| {
-            let once = once("c", OwnerEpoch::FIRST, number, 1);
+            let once = once("c", OwnerEpoch::FIRST, number, 1, 64);
             window.is_repeated(once.number, once.floor)
         };
         assert!((1..20_000).all(|number| !is_repeated(number)));
         assert!(is_repeated(1), "the client may send it again");
-        assert!(window.held() <= 4097, "{}", window.held());
+        assert!(window.held() <= 4097 + 64, "{}", window.held());
+    }
+
+    #[test]
+    fn a_refused_publish_does_not_count_as_seen_however_many_may_follow_it() {
+        assert_eq!(once("c", OwnerEpoch::FIRST, u64::from(u16::MAX) + 2, 1, u16::MAX).floor, 1);
     }
 }

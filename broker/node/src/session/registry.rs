@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use covey_codec::QoS;
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::Publication;
+use covey_core::shard::{Once, Publication};
 use covey_core::subscriptions::Match;
 use covey_core::topic::{Name, SplitName};
 use covey_mqtt::budget::Budget;
@@ -190,30 +190,32 @@ impl Registry {
 
     /// Delivers a message with this topic name to the matching transient sessions and returns their number.
     pub(crate) fn deliver(&self, name: &Name, message: &Publication) -> u32 {
-        if message.once.as_ref().is_some_and(|once| self.seen.lock().is_repeated(once)) {
-            return 1;
-        }
         let split = SplitName::new(name);
         let retained = message.retained_index.map(|index| Retained { name: &split, index, body: &message.body });
         let decode = || message::decode(&message.body, message.qos, message.retain, message.expiry);
-        self.fan_out(name, message.publisher.as_deref(), retained, decode)
+        self.fan_out(name, message.publisher.as_deref(), message.once.as_ref(), retained, decode)
     }
 
     /// Does the same for a message that a client of this node has just published, and that is not retained.
     pub(crate) fn deliver_at_once(&self, name: &Name, message: &Message, publisher: &str) -> u32 {
-        self.fan_out(name, Some(publisher), None, || Some(message::detached(message)))
+        self.fan_out(name, Some(publisher), None, None, || Some(message::detached(message)))
     }
 
-    /// Delivers the message that `copy` returns to the matching transient sessions, which share it, and returns their number.
+    /// Delivers the message that `copy` returns to the matching transient sessions, which share it, and returns their number;
+    /// 1 for the repetition of a message that sessions here have had.
     fn fan_out(
         &self,
         name: &Name,
         publisher: Option<&str>,
+        once: Option<&Once>,
         retained: Option<Retained<'_>>,
         copy: impl FnOnce() -> Option<Message>,
     ) -> u32 {
         let own = publisher.and_then(|client| Some(self.sessions.lock().clients.get(client)?.connection));
         let matches = self.filters.matches(name, |connection| own == Some(connection));
+        if once.is_some_and(|once| self.seen.lock().is_repeated(once, !matches.is_empty())) {
+            return 1;
+        }
         if matches.is_empty() {
             return 0;
         }

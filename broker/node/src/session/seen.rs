@@ -34,13 +34,26 @@ struct Generations {
 }
 
 impl Seen {
-    /// Records the number and returns whether it was recorded before, or is below the key's floor.
-    pub(super) fn is_repeated(&mut self, once: &Once) -> bool {
-        if once.is_will() { &mut self.wills } else { &mut self.publishes }.is_repeated(once)
+    /// Returns whether the number was recorded before, or is below the key's floor, and records it.
+    ///
+    /// A publish that no session here matches is not recorded: its repetition would count as delivered, although all queues may
+    /// have refused it. A will is always recorded; otherwise its repetition could follow what its client has published since.
+    pub(super) fn is_repeated(&mut self, once: &Once, is_matched: bool) -> bool {
+        if once.is_will() {
+            self.wills.is_repeated(once)
+        } else if is_matched {
+            self.publishes.is_repeated(once)
+        } else {
+            self.publishes.has(once)
+        }
     }
 }
 
 impl Generations {
+    fn has(&self, once: &Once) -> bool {
+        self.recent.get(&once.key).or_else(|| self.older.get(&once.key)).is_some_and(|window| window.has(once.number))
+    }
+
     fn is_repeated(&mut self, once: &Once) -> bool {
         let window = match self.recent.entry(once.key.clone()) {
             Entry::Occupied(known) => known.into_mut(),
@@ -66,7 +79,16 @@ mod tests {
     use super::*;
 
     fn is_repeated(seen: &mut Seen, publisher: u32, number: u64) -> bool {
-        seen.is_repeated(&Once { key: format!("q:{publisher}:1").into(), number, floor: 1 })
+        seen.is_repeated(&Once { key: format!("q:{publisher}:1").into(), number, floor: 1 }, true)
+    }
+
+    #[test]
+    fn a_publish_is_recorded_only_if_a_session_has_matched_and_a_will_always() {
+        let mut seen = Seen::default();
+        let [publish, will] = ["q:c:1", "w:0:1"].map(|key| Once { key: key.into(), number: 1, floor: 1 });
+        let matched = [false, false, true, true, false];
+        assert_eq!(matched.map(|is_matched| seen.is_repeated(&publish, is_matched)), [false, false, false, true, true]);
+        assert_eq!(matched.map(|is_matched| seen.is_repeated(&will, is_matched)), [false, true, true, true, true]);
     }
 
     #[test]
@@ -94,7 +116,7 @@ mod tests {
         let mut seen = Seen::default();
         is_repeated(&mut seen, 0, 1);
         for will in 0..100_000 {
-            assert!(!seen.is_repeated(&Once { key: format!("w:0:{will}").into(), number: 1, floor: 0 }));
+            assert!(!seen.is_repeated(&Once { key: format!("w:0:{will}").into(), number: 1, floor: 0 }, true));
         }
         assert!(is_repeated(&mut seen, 0, 1));
     }
@@ -104,11 +126,11 @@ mod tests {
         let mut seen = Seen::default();
         let most = u64::try_from(GENERATION_BYTES / NUMBER_BYTES).unwrap();
         for number in 1..most {
-            seen.is_repeated(&Once { key: "q:busy:1".into(), number, floor: number });
+            seen.is_repeated(&Once { key: "q:busy:1".into(), number, floor: number }, true);
         }
         assert!(seen.publishes.older.is_empty());
         for number in most..2 * most {
-            seen.is_repeated(&Once { key: "q:idle:1".into(), number, floor: 1 });
+            seen.is_repeated(&Once { key: "q:idle:1".into(), number, floor: 1 }, true);
         }
         assert!(!seen.publishes.older.is_empty());
     }

@@ -2,14 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use covey_codec::{PacketId, QoS};
+use covey_codec::{PacketId, ProtocolVersion, QoS};
 use covey_contract::config::{Config, QueueFullPolicy};
-use covey_mqtt::session::{Message, Published, Session};
+use covey_mqtt::session::{ConnectRequest, Connected, Message, Published, Session, Subscription};
+use covey_node::NodeSession;
 
 use crate::one_shard::{
     SHARD, disconnect, during, keep_clients, publish, subscribe, take, term_of, undisturbed, until_queued,
 };
-use crate::test_cluster::{TestCluster, filter, message, until, within};
+use crate::test_cluster::{TestCluster, delivery, filter, message, request, until, within};
 
 /// Fills the queue of an offline session that has the filter `wanted` with payloads of `bytes` bytes, of which it must take
 /// `room`, and drains it.
@@ -69,4 +70,83 @@ async fn overflow_both_limits(cluster: &mut TestCluster) -> Option<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_queue_that_is_full_by_count_or_by_bytes_keeps_the_oldest_messages_and_each_miss_is_counted() {
     undisturbed(small_queues, overflow_both_limits).await;
+}
+
+/// Client ids that are in the shard of `worker` and in the other one.
+const IN_SAME_SHARD: &str = "observer-3";
+const IN_OTHER_SHARD: &str = "observer-1";
+
+/// Returns one node with two shards. The queue of the offline session `worker` is full with one message of the topic `jobs`.
+async fn with_full_queue() -> TestCluster {
+    let mut cluster = TestCluster::configured(1, |config| {
+        small_queues(config);
+        (config.cluster.shards, config.sessions.max_queued_messages) = (2, 1);
+    })
+    .await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    until("the versions are known", || cluster.node(0).is_format_level_current()).await;
+    let worker = cluster.admitted(0, "worker").await;
+    subscribe(&worker.session, filter("jobs")).await;
+    assert_eq!(publish(&cluster.admitted(0, "first").await.session, message("jobs", "0")).await, Published::Accepted);
+    disconnect(&worker.session).await;
+    cluster
+}
+
+/// Returns a durable session that subscribes to `jobs` and to its client id at QoS 0.
+async fn observer(cluster: &TestCluster, client: &str) -> Connected<NodeSession> {
+    let observer = cluster.admit(0, request(client, 600)).await;
+    let wanted = ["jobs", client].map(|topic| Subscription { qos: QoS::AtMostOnce, ..filter(topic) });
+    within("SUBACK", observer.session.subscribe(wanted.into())).await;
+    observer
+}
+
+/// Publishes a job at QoS 2 with packet id 1.
+fn publish_once(publisher: &Connected<impl Session>) -> impl Future<Output = Published> {
+    publisher.session.publish(Message { qos: QoS::ExactlyOnce, ..message("jobs", "1") }, PacketId::new(1))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_qos_2_publish_is_refused_as_long_as_no_queue_has_it() {
+    let cluster = with_full_queue().await;
+    let broken = cluster.admitted(0, "publisher").await;
+    drop(publish_once(&broken));
+    until("the queue has refused it", || cluster.counts.missed.load(Ordering::Relaxed) == 1).await;
+    disconnect(&broken.session).await;
+    let publisher = cluster.admitted(0, "publisher").await;
+    assert_eq!(within("PUBREC", publish_once(&publisher)).await, Published::QuotaExceeded);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_durable_subscription_at_qos_0_does_not_hide_a_refusal() {
+    let cluster = with_full_queue().await;
+    let publisher = cluster.admitted(0, "publisher").await;
+    for client in [IN_OTHER_SHARD, IN_SAME_SHARD] {
+        disconnect(&observer(&cluster, client).await.session).await;
+        assert_eq!(publish(&publisher.session, message("jobs", "1")).await, Published::QuotaExceeded, "{client}");
+        assert_eq!(publish(&publisher.session, message(client, "")).await, Published::Accepted, "{client}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_qos_2_publish_of_mqtt_3_1_1_is_delivered_once_however_often_it_is_refused() {
+    let cluster = with_full_queue().await;
+    let mut observers = [observer(&cluster, IN_SAME_SHARD).await, observer(&cluster, IN_OTHER_SHARD).await];
+    let old = ConnectRequest { version: ProtocolVersion::V311, ..request("publisher", 600) };
+    for _ in 0..3 {
+        let publisher = cluster.admit(0, old.clone()).await;
+        assert_eq!(within("the refusal", publish_once(&publisher)).await, Published::QuotaExceeded);
+        disconnect(&publisher.session).await;
+    }
+    let mut worker = cluster.admitted(0, "worker").await;
+    assert_eq!(take(&mut worker).await, "0");
+    let publisher = cluster.admit(0, old).await;
+    assert_eq!(within("PUBREC", publish_once(&publisher)).await, Published::Accepted);
+    assert_eq!(take(&mut worker).await, "1");
+    for (observer, client) in observers.iter_mut().zip([IN_SAME_SHARD, IN_OTHER_SHARD]) {
+        publish(&publisher.session, message(client, "")).await;
+        for topic in ["jobs", client] {
+            assert_eq!(delivery(observer).await.message.topic.as_str(), topic);
+        }
+    }
 }

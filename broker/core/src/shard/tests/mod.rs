@@ -14,6 +14,7 @@ mod cost;
 mod lifetime;
 mod memory;
 mod recover;
+mod refusals;
 mod share;
 
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -199,23 +200,6 @@ fn exactly_once_holds_over_senders() {
 }
 
 #[test]
-fn what_a_full_inbox_refused_is_no_repetition_when_it_is_sent_again() {
-    let mut shard = Shard::default();
-    let owner = shard.claim("c", 60, 1).owner;
-    shard.subscribe("c", owner, "a", QoS::ExactlyOnce);
-    for _ in 0..LIMITS.messages {
-        shard.publish("a");
-    }
-    let again = |sequence| once(20, sequence, 1, 1);
-    assert_eq!(shard.apply(again(1)), Outcome::Enqueued { matched: 1, accepted: 0 });
-    shard.apply(Operation::Acknowledge { client: "c".into(), owner, ranges: vec![range(0, 100)] });
-    assert_eq!(shard.apply(again(2)), Outcome::Enqueued { matched: 1, accepted: 1 });
-    assert_eq!(shard.queued("c").len(), 1, "it is stored now");
-    assert_eq!(shard.apply(again(3)), Outcome::Enqueued { matched: 1, accepted: 1 });
-    assert_eq!(shard.queued("c").len(), 1, "and once");
-}
-
-#[test]
 fn the_filters_of_a_session_fit_into_a_row() {
     let mut shard = Shard::default();
     let owner = shard.claim("c", 60, 1).owner;
@@ -351,7 +335,8 @@ fn any_claim(client: &'static str) -> impl Strategy<Value = Operation> {
 /// Any operation that sets a level or a limit.
 fn any_rule() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        2 => (ORDERED_CLAIMS..=REPEATED_QOS2).prop_map(|level| Operation::Upgrade { level }),
+        2 => (ORDERED_CLAIMS..=FINAL_REFUSALS).prop_map(|level| Operation::Upgrade { level }),
+        1 => (0_u64..9).prop_map(|number| Operation::Refuse(Once { key: "a".into(), number, floor: number / 2 })),
         1 => (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
         1 => (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
         1 => (0_u64..400).prop_map(|backlogs| Operation::LimitQueues(QueueLimits { backlogs, all: backlogs + 200 })),

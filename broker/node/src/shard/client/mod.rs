@@ -211,6 +211,7 @@ impl ShardClient {
             Operation::Join(Join { share, client, .. }) | Operation::Leave { share, client, .. } => {
                 Bound::Charge(self.membership_window.charge(window::member_size(share, client)))
             }
+            Operation::Refuse(once) => Bound::Charge(self.window.charge(size_of::<Call>() + once.key.len())),
             _ => Bound::None,
         };
         self.state.lock().call(operation, None, bound)

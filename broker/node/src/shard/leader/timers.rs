@@ -126,6 +126,7 @@ impl Leader {
             FormatLevel::SWEPT_SUBSCRIPTIONS,
             FormatLevel::BOUNDED_FILTERS,
             FormatLevel::REPEATED_QOS2,
+            FormatLevel::FINAL_REFUSALS,
         ] {
             if term.format_level < level && self.format_level.is_at_least(level) {
                 term.format_level = level;
