@@ -72,6 +72,10 @@ pub enum Event {
     GivenUp { message: MessageId },
     /// PUBACK or PUBREC.
     Acknowledged { message: MessageId },
+    /// Messages of this topic may be refused from now on.
+    MayOverflow { topic: String },
+    /// PUBACK or PUBREC with reason 0x97: the queues of all receivers were full.
+    Refused { message: MessageId },
     /// SUBSCRIBE or UNSUBSCRIBE. A session has one request at a time.
     Requested { session: SessionId, filter: String, subscribe: bool },
     /// SUBACK or UNSUBACK.

@@ -300,3 +300,22 @@ fn qos_0_arrives_at_most_once_and_in_order() {
     violates(&["at_most_once"], &[&at(1, TOPIC), &at(1, TOPIC)]);
     violates(&["at_most_once"], &[&at(2, TOPIC), &at(1, TOPIC)]);
 }
+
+#[test]
+fn a_refused_message_does_not_arrive_unless_it_was_repeated_at_qos_1() {
+    let refused = [Event::Refused { message: 1 }];
+    violates(&[], &[&refused, &got(2, 1)]);
+    violates(&["refused"], &[&refused, &got(1, 1)]);
+    violates(&["refused"], &[&[Event::SharedDelivered { message: 1, dup: false }], &refused]);
+    violates(&["refused"], &[&repeated(1, QoS::ExactlyOnce), &refused, &got(1, 1)]);
+    violates(&[], &[&repeated(1, QoS::AtLeastOnce), &refused, &got(1, 1)]);
+}
+
+#[test]
+fn only_a_repeated_message_of_a_topic_that_may_overflow_arrives_after_a_later_one() {
+    let (overflow, again) = ([Event::MayOverflow { topic: TOPIC.into() }], repeated(1, QoS::ExactlyOnce));
+    let sent = [subscribed(SESSION, TOPIC), acknowledged(1, false), acknowledged(2, false)].concat();
+    violates(&[], &[&overflow, &sent, &again, &got(2, 1), &got(1, 2)]);
+    violates(&["order"], &[&sent, &again, &got(2, 1), &got(1, 2)]);
+    violates(&["order"], &[&overflow, &sent, &got(2, 1), &got(1, 2)]);
+}

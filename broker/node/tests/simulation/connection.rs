@@ -53,6 +53,8 @@ pub(crate) enum FromNode {
     Unavailable,
     /// PUBACK or PUBREC.
     Taken(u16),
+    /// The same with reason 0x97.
+    QuotaExceeded(u16),
     Pubcomp(u16),
     /// SUBACK or UNSUBACK.
     Confirmed(String),
@@ -233,11 +235,11 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
         }
         ToNode::Publish(packet, message) => {
             let id = (message.qos == QoS::ExactlyOnce).then(|| id(packet));
-            let taken = move |outcome| {
-                assert_ne!(outcome, Published::QuotaExceeded, "no queue is full");
-                FromNode::Taken(packet)
+            let answer = move |outcome| match outcome {
+                Published::Accepted | Published::NoMatchingSubscribers => FromNode::Taken(packet),
+                Published::QuotaExceeded => FromNode::QuotaExceeded(packet),
             };
-            session.publish(*message, id).map(taken).boxed()
+            session.publish(*message, id).map(answer).boxed()
         }
         ToNode::Pubrel(packet) => session.release(id(packet)).map(move |_| FromNode::Pubcomp(packet)).boxed(),
         ToNode::Subscribe(filter, qos) => subscribe(session, [filter.clone()], qos, FromNode::Confirmed(filter)),

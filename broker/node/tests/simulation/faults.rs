@@ -9,7 +9,6 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::ballast;
 use crate::client::{OPERATIONS, Pace};
 use crate::disk::Unsynced;
 use crate::history::{Event, count, counted, record};
@@ -18,6 +17,7 @@ use crate::operator::{LEFT, Operator};
 use crate::plan::Plan;
 use crate::scheduler::now;
 use crate::world::World;
+use crate::{ballast, full_queues};
 
 /// Name of the count of faults that cut links.
 pub(crate) const PARTITIONS: &str = "partitions";
@@ -77,6 +77,9 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if plan.has_ballast {
         ballast::begin(&mut world);
     }
+    if plan.has_full_queues {
+        full_queues::begin(&mut world);
+    }
     world.pace = plan.pace;
     let mut healed = now();
     if let Some(scaling) = plan.scaling {
@@ -98,6 +101,9 @@ pub(crate) fn run(seed: u64, root: &Path) {
     work_for(&mut world, healed.saturating_sub(now()));
     if plan.has_ballast {
         ballast::end(&mut world);
+    }
+    if plan.has_full_queues {
+        full_queues::end(&mut world);
     }
     world.finish();
 }

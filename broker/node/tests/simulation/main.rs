@@ -20,6 +20,7 @@ mod connection;
 mod disk;
 mod faults;
 mod files;
+mod full_queues;
 mod history;
 mod machine;
 mod network;
@@ -61,6 +62,9 @@ const EXPECTED: &[&str] = &[
     files::INTERRUPTED,
     schedules::REFUSALS,
     ballast::GRANTED,
+    full_queues::REFUSED,
+    full_queues::CLOSED,
+    "refusals of repeated publishes",
     "owed messages",
     "owed wills",
     "wills owed to transient sessions",

@@ -53,6 +53,8 @@ pub(crate) struct Plan {
     pub(crate) schedule: Option<fn(&mut World)>,
     /// Set if one client has sessions with thousands of filters.
     pub(crate) has_ballast: bool,
+    /// Set if queues are small, and further clients fill theirs.
+    pub(crate) has_full_queues: bool,
     /// The first faults, in order.
     pub(crate) faults: Vec<Fault>,
     /// Further faults are drawn from these until the clients have completed enough operations.
@@ -109,6 +111,8 @@ impl Plan {
             schedule,
             // These seeds have three nodes.
             has_ballast: seed % 20 == 10,
+            // These seeds are short.
+            has_full_queues: seed % 7 == 4,
             faults,
             kinds,
             scaling,

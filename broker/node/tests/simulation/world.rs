@@ -12,6 +12,7 @@ use covey_node::Node;
 use covey_types::GroupId;
 
 use crate::client::{Client, PUBLISHERS, Pace, Role};
+use crate::full_queues;
 use crate::history::{Event, count, record};
 use crate::machine::{Machine, Pod};
 use crate::network::Network;
@@ -45,7 +46,11 @@ impl World {
     pub(crate) fn new(plan: &Plan, root: &Path) -> Self {
         let nodes = plan.nodes;
         let yaml = format!("cluster: {{name: simulation, uid: simulation, replicas: {nodes}, shards: {SHARDS}}}");
-        let (config, network) = (Arc::new(Config::parse(&yaml).unwrap()), Network::new(plan.link_delay));
+        let mut config = Config::parse(&yaml).unwrap();
+        if plan.has_full_queues {
+            config.sessions.max_queued_bytes = full_queues::QUEUE_BYTES as u64;
+        }
+        let (config, network) = (Arc::new(config), Network::new(plan.link_delay));
         let machines = (0..nodes)
             .map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), plan.write_time, root))
             .collect();

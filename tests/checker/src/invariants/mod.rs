@@ -8,6 +8,7 @@ mod dup;
 mod never_twice;
 mod one_owner;
 mod order;
+mod refused;
 mod retained;
 mod retained_order;
 mod session_kept;
@@ -49,6 +50,7 @@ pub fn check(events: &[Event], lease: Duration) -> Report {
         ("never_twice", never_twice::check(events, &mut judged)),
         ("one_owner", one_owner::check(events)),
         ("order", order::check(events, &owed)),
+        ("refused", refused::check(events, &mut judged)),
         ("retained", retained::check(events, &mut judged)),
         ("retained_order", retained_order::check(events, &mut judged)),
         ("session_kept", session_kept::check(events, &mut judged)),

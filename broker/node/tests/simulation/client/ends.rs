@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_codec::{ProtocolVersion, QoS};
+use covey_codec::QoS;
 use covey_mqtt::session::ConnectRequest;
 use tokio::sync::mpsc::error::TryRecvError;
 
@@ -32,18 +32,18 @@ impl Client {
             Some(message(id, &format!("gone/{id}"), QoS::ExactlyOnce, false))
         } else {
             let topic = if is_device { PRESENCE.into() } else { format!("will/{id}") };
-            self.has_retained_will().then(|| message(id, &topic, QoS::ExactlyOnce, true))
+            self.role.has_retained_will().then(|| message(id, &topic, QoS::ExactlyOnce, true))
         };
-        self.clean_start = !self.is_durable() || (self.role == Role::Restarter && rand::random_ratio(1, 3));
+        self.clean_start = !self.role.is_durable() || (self.role == Role::Restarter && rand::random_ratio(1, 3));
         let request = ConnectRequest {
             client_id: text(&self.id()),
             assigned: false,
             principal: "someone".into(),
-            version: ProtocolVersion::V5,
+            version: self.version,
             clean_start: self.clean_start,
             // The shard delivers only to the owner, so a device does not read the will that its own end has caused.
-            expiry: if self.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
-            receive_maximum: if self.is_durable() { rand::random_range(2..20) } else { u16::MAX },
+            expiry: if self.role.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
+            receive_maximum: if self.role.is_durable() { rand::random_range(2..20) } else { u16::MAX },
             will,
             will_delay: self.will_delay,
             access_revision: Some(1),
@@ -141,7 +141,7 @@ impl Client {
     fn forget_connection(&mut self) {
         self.session = None;
         self.jobs.clear();
-        if !self.is_durable() {
+        if !self.role.is_durable() {
             self.forget_session();
         }
     }

@@ -1,25 +1,27 @@
 //! Clients that keep to MQTT: they repeat what has no answer, and move between nodes by chance or when they lose patience.
 
 mod ends;
+mod role;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use covey_checker::{EVERYTHING, FORMER_FILTER};
-use covey_codec::QoS;
 use covey_codec::packet::PublishProperties;
 use covey_codec::topic::split_shared;
+use covey_codec::{ProtocolVersion, QoS};
 use covey_mqtt::session::Message;
 use covey_types::ShardId;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use self::ends::Parting;
-use crate::ballast;
+pub(crate) use self::role::Role;
 use crate::connection::{Connection, FromNode, ToNode, text};
 use crate::history::{Event, MessageId, Received, SessionId, count, next_number, record};
 use crate::machine::Machine;
 use crate::scheduler::now;
 use crate::world::SHARDS;
+use crate::{ballast, full_queues};
 
 /// Name of the count of CONNECT, PUBLISH, SUBSCRIBE and UNSUBSCRIBE packets that were answered with success.
 pub(crate) const OPERATIONS: &str = "client operations";
@@ -43,37 +45,6 @@ const TOPICS: usize = 3;
 const WINDOW: usize = 16;
 /// Longest time between two turns of a client, in milliseconds.
 const SLEEP_MS: u64 = 40;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// Publishes to topics of its own.
-    Publisher,
-    /// Subscribes to the topics of publishers and leaves them again.
-    Subscriber,
-    /// The same with a transient session.
-    Visitor,
-    /// Subscribes at QoS 0 to the retained topics of publishers, and leaves them again.
-    Display,
-    /// The same with a transient session.
-    TransientDisplay,
-    /// Is a member of [`SHARES`], and takes some time before it acknowledges a message.
-    Worker,
-    /// The same with a transient session.
-    TransientWorker,
-    /// Subscribes to the wills, which are retained, and replaces each one that it gets. It also gets [`NOTES`] and [`READINGS`].
-    Watcher,
-    /// Subscribes to [`GONE`] and [`READINGS`] with a transient session on one node, and never leaves its connection.
-    TransientWatcher,
-    /// Has a retained will, replaces it after each CONNACK, and then reads the topic. Each connection has a new session.
-    Device,
-    /// Stays with one node and publishes what matches nothing, so that only the lease holds its acknowledgements back.
-    /// It also publishes at QoS 0.
-    Loner,
-    /// Publishes and subscribes with a durable session, and sometimes connects with Clean Start.
-    Restarter,
-    /// Reads all retained messages at the end.
-    Reader,
-}
 
 /// Relative rate at which clients begin operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +78,8 @@ pub(crate) struct Client {
     pub(crate) role: Role,
     /// Of its publishes and subscriptions.
     qos: QoS,
+    /// With MQTT 3.1.1 a refusal ends its connection, and it repeats the message.
+    pub(crate) version: ProtocolVersion,
     /// Most messages that it publishes at once.
     pub(crate) burst: usize,
     /// Delay of its wills.
@@ -130,11 +103,13 @@ pub(crate) struct Client {
     /// Set if it has asked for ballast in its present session.
     pub(crate) has_ballast: bool,
     /// Time of its next turn.
-    wakes: Duration,
+    pub(crate) wakes: Duration,
     /// Time at which it leaves the connection unless it gets an answer.
     deadline: Duration,
     /// Time of the last packet from a node.
     pub(crate) heard: Duration,
+    /// Number of deliveries of QoS 1 and 2 that it has answered, without those of shares.
+    pub(crate) taken: usize,
     /// Oldest first.
     flights: Vec<Flight>,
     filters: BTreeSet<String>,
@@ -154,6 +129,7 @@ impl Client {
             number,
             role,
             qos,
+            version: ProtocolVersion::V5,
             burst: 1,
             will_delay: Duration::ZERO,
             connection: None,
@@ -168,6 +144,7 @@ impl Client {
             wakes: now(),
             deadline: now(),
             heard: now(),
+            taken: 0,
             flights: Vec::new(),
             filters: BTreeSet::new(),
             request: None,
@@ -282,26 +259,13 @@ impl Client {
             Role::Restarter if pace.once_in(150) => self.leave_by_chance(),
             Role::Watcher if may_request => self.subscribe_next(&["will/+", NOTES, READINGS]),
             Role::TransientWatcher if may_request => self.subscribe_next(&[GONE, READINGS]),
+            Role::Consumer(filter) | Role::Echo(filter) if may_request && self.filters.is_empty() => {
+                self.toggle(filter.into());
+            }
+            Role::Producer(_) | Role::Echo(_) if pace.once_in(50) => self.publish_large(rand::random_range(1..=8)),
             Role::Reader if may_request => self.subscribe(EVERYTHING),
             _ => {}
         }
-    }
-
-    fn is_durable(&self) -> bool {
-        matches!(
-            self.role,
-            Role::Publisher
-                | Role::Subscriber
-                | Role::Display
-                | Role::Worker
-                | Role::Watcher
-                | Role::Loner
-                | Role::Restarter
-        )
-    }
-
-    fn has_retained_will(&self) -> bool {
-        matches!(self.role, Role::Publisher | Role::Subscriber | Role::Visitor | Role::Device)
     }
 
     fn renew_patience(&mut self) {
@@ -316,7 +280,10 @@ impl Client {
         // A packet id is used again as early as the standard allows.
         let packet = (1..u16::MAX).find(|packet| self.flights.iter().all(|flight| flight.packet != *packet)).unwrap();
         let id = next_number();
-        let message = message(id, &topic, self.qos, retain);
+        let mut message = message(id, &topic, self.qos, retain);
+        if self.role.large_topic().is_some() {
+            message.payload = full_queues::payload(id);
+        }
         record(Event::Published { message: id, topic, retain });
         self.send(ToNode::Publish(packet, message.clone().into()));
         self.flights.push(Flight { packet, id, message, has_pubrec: false });
@@ -326,6 +293,13 @@ impl Client {
         let topic = rand::random_range(0..TOPICS);
         for _ in 0..rand::random_range(1..=self.burst) {
             self.prompt(&format!("{}/{topic}", self.number));
+        }
+    }
+
+    /// Publishes this many large messages, as far as its window allows.
+    pub(crate) fn publish_large(&mut self, messages: usize) {
+        for _ in 0..messages.min(WINDOW.saturating_sub(self.flights.len())) {
+            self.publish(self.role.large_topic().unwrap().into(), false);
         }
     }
 
@@ -371,6 +345,7 @@ impl Client {
                     self.flights.remove(place);
                 }
             }
+            FromNode::QuotaExceeded(packet) => self.on_refusal(packet),
             FromNode::Pubcomp(packet) => self.flights.retain(|flight| flight.packet != packet),
             FromNode::Confirmed(filter) => {
                 count(OPERATIONS);
@@ -391,18 +366,29 @@ impl Client {
         }
     }
 
+    fn on_refusal(&mut self, packet: u16) {
+        assert!(self.role.large_topic().is_some(), "only large messages fill a queue");
+        if self.version != ProtocolVersion::V5 {
+            count(full_queues::CLOSED);
+            return self.leave(false);
+        }
+        let place = self.flights.iter().position(|flight| flight.packet == packet).unwrap();
+        count(full_queues::REFUSED);
+        record(Event::Refused { message: self.flights.remove(place).id });
+    }
+
     fn on_connack(&mut self, present: bool, filters: Vec<String>) {
         let &Connection { id: connection, node, .. } = self.connection.as_ref().unwrap();
         // The shard refuses the earlier claims of this node from now on.
         self.doubted.remove(&node);
         let session = match self.role {
             Role::Restarter => self.resume_or_restart(connection, &filters),
-            _ if self.is_durable() => SessionId::Durable(self.number),
+            _ if self.role.is_durable() => SessionId::Durable(self.number),
             _ => SessionId::Transient(connection),
         };
         self.session = Some(session);
         count(OPERATIONS);
-        let has_will = self.has_retained_will();
+        let has_will = self.role.has_retained_will();
         record(Event::Connected { session, connection, has_will, present, filters: Some(filters) });
         for flight in &self.flights {
             if flight.has_pubrec {
@@ -418,7 +404,7 @@ impl Client {
         if self.role == Role::Device {
             self.publish(PRESENCE.into(), true);
         }
-        if self.is_durable() {
+        if self.role.is_durable() {
             for former in &self.abandoned {
                 former.send(ToNode::Subscribe(FORMER_FILTER.into(), self.qos));
             }
@@ -438,13 +424,14 @@ impl Client {
             let Received { message, topic, .. } = received;
             return record(Event::DeliveredAtQos0 { session: self.session.unwrap(), message, topic });
         }
-        if matches!(self.role, Role::Worker | Role::TransientWorker) {
+        if self.role.is_member() {
             record(Event::SharedDelivered { message: received.message, dup: received.dup });
             return self.jobs.push(received);
         }
         let (packet, is_qos2) = (received.packet, received.qos == QoS::ExactlyOnce);
         let is_new = !is_qos2 || self.unreleased.insert(packet);
         self.send(if is_qos2 { ToNode::Pubrec(packet) } else { ToNode::Done(packet) });
+        self.taken += 1;
         record(Event::Delivered { session: self.session.unwrap(), received: received.clone(), is_new });
         if self.role == Role::Watcher && is_new && received.topic == format!("will/{}", received.message) {
             self.publish(received.topic, true);

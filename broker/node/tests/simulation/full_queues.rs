@@ -1,0 +1,100 @@
+//! Queues that are full.
+//!
+//! In some seeds a queue takes few bytes, and further clients publish large messages. Each of their topics goes to one queue, so
+//! the answer to a PUBLISH tells whether that queue has the message. The small messages of the other clients never fill a queue.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use covey_codec::{ProtocolVersion, QoS};
+
+use crate::client::{Client, Role};
+use crate::history::{Event, MessageId, counted, record};
+use crate::scheduler::{TICK, now};
+use crate::world::World;
+
+/// Name of the count of publishes that were answered with 0x97.
+pub(crate) const REFUSED: &str = "refused publishes";
+/// Name of the count of refusals that have ended a connection of MQTT 3.1.1.
+pub(crate) const CLOSED: &str = "connections closed by a refusal";
+/// Bytes of the payload of a large message.
+const PAYLOAD_BYTES: usize = 24 << 10;
+/// Number of large messages that a queue takes.
+const CAPACITY: usize = 5;
+/// Value of `sessions.maxQueuedBytes`. It has room for more than 1,500 small messages.
+pub(crate) const QUEUE_BYTES: usize = CAPACITY * PAYLOAD_BYTES + PAYLOAD_BYTES / 2;
+/// Time after which a leader has committed all acknowledgements, on a slow disk too.
+const COMMITTED: Duration = Duration::from_millis(500);
+
+const ECHO: Role = Role::Echo("large/echo");
+/// Speaks MQTT 3.1.1. The checker sees the copies at QoS 0 of a topic with this ending.
+const OLD_PRODUCER: Role = Role::Producer("large/0");
+const CLIENTS: [(Role, QoS); 8] = [
+    (ECHO, QoS::AtLeastOnce),
+    (Role::Producer("large/once"), QoS::ExactlyOnce),
+    (Role::Consumer("large/once"), QoS::ExactlyOnce),
+    (Role::Producer("large/shared"), QoS::AtLeastOnce),
+    (Role::Consumer("$share/workers/large/shared"), QoS::AtLeastOnce),
+    (OLD_PRODUCER, QoS::ExactlyOnce),
+    (Role::Consumer("large/0"), QoS::ExactlyOnce),
+    (Role::Consumer("large/0"), QoS::AtMostOnce),
+];
+
+/// Returns the number of a message with leading zeros.
+pub(crate) fn payload(id: MessageId) -> Bytes {
+    format!("{id:0PAYLOAD_BYTES$}").into()
+}
+
+/// Adds the clients, and tries their queues before the faults.
+pub(crate) fn begin(world: &mut World) {
+    for (role, qos) in CLIENTS {
+        world.clients.push(Client::new(world.clients.len(), role, qos));
+        if let Some(topic) = role.large_topic() {
+            record(Event::MayOverflow { topic: topic.into() });
+        }
+    }
+    client(world, OLD_PRODUCER).version = ProtocolVersion::V311;
+    world.calm_down();
+    demand_capacity(world);
+    demand_room_after_acknowledgements(world);
+}
+
+/// Demands that the faults have changed the capacity of no queue.
+pub(crate) fn end(world: &mut World) {
+    world.settle();
+    demand_capacity(world);
+}
+
+/// Sends each empty queue one message more than it takes, while its receiver sleeps. Exactly one must be refused.
+fn demand_capacity(world: &mut World) {
+    let roles = CLIENTS.map(|(role, _)| role);
+    for producer in roles.into_iter().filter(|role| role.large_topic().is_some() && *role != OLD_PRODUCER) {
+        world.run_for(COMMITTED);
+        let before = counted(REFUSED);
+        client(world, producer).publish_large(CAPACITY + 1);
+        for role in roles {
+            client(world, role).wakes = now() + COMMITTED;
+        }
+        world.calm_down();
+        assert_eq!(counted(REFUSED) - before, 1, "capacity: refused publishes of {producer:?}");
+    }
+}
+
+/// Fills a queue again and again, directly behind the acknowledgements of its messages. None may be refused.
+fn demand_room_after_acknowledgements(world: &mut World) {
+    let before = counted(REFUSED);
+    for _ in 0..3 {
+        client(world, ECHO).publish_large(CAPACITY);
+        let expected = client(world, ECHO).taken + CAPACITY;
+        let is_done = |client: &Client| client.role == ECHO && client.taken == expected;
+        world.step_until("the client has its messages", TICK, |world| {
+            counted(REFUSED) > before || world.clients.iter().any(is_done)
+        });
+    }
+    world.calm_down();
+    assert_eq!(counted(REFUSED), before, "capacity: acknowledged messages have kept their room");
+}
+
+fn client(world: &mut World, role: Role) -> &mut Client {
+    world.clients.iter_mut().find(|client| client.role == role).unwrap()
+}
