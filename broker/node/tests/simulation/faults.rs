@@ -17,7 +17,7 @@ use crate::operator::{LEFT, Operator};
 use crate::plan::Plan;
 use crate::scheduler::now;
 use crate::world::World;
-use crate::{ballast, full_queues};
+use crate::{ballast, full_queues, recovery};
 
 /// Name of the count of faults that cut links.
 pub(crate) const PARTITIONS: &str = "partitions";
@@ -97,8 +97,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if let Some(scaling) = plan.scaling {
         healed = healed.max(scale(&mut world, scaling.last_size, &plan, &mut rng, Operator::is_done));
     }
-    world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
-    work_for(&mut world, healed.saturating_sub(now()));
+    heal(&mut world, healed);
     if plan.has_ballast {
         ballast::end(&mut world);
     }
@@ -106,6 +105,20 @@ pub(crate) fn run(seed: u64, root: &Path) {
         full_queues::end(&mut world);
     }
     world.finish();
+    if plan.recovers {
+        recovery::run(&mut world, &mut rng);
+        world.pace = Pace::RUSH;
+        world.run_for(Duration::from_secs(1));
+        healed = strike(&mut world, *plan.kinds.choose(&mut rng).unwrap(), &mut rng);
+        heal(&mut world, healed);
+        world.finish();
+    }
+}
+
+/// Runs until the last fault has ended.
+fn heal(world: &mut World, healed: Duration) {
+    world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
+    work_for(world, healed.saturating_sub(now()));
 }
 
 /// Asks for a number of nodes and runs until a condition holds, under the other faults of the plan. Those end after [`SCALING`],
@@ -209,7 +222,7 @@ fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration)
 }
 
 /// Hands some leaderships over. Otherwise one node would lead most groups, and most faults would hit no leader.
-fn move_leaders(world: &World) {
+pub(crate) fn move_leaders(world: &World) {
     for machine in &world.machines {
         machine.spawn(|(node, _)| async move {
             let led: Vec<_> = node.groups_led().filter(|_| rand::random_ratio(1, 4)).collect();

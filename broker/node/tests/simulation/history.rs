@@ -9,7 +9,10 @@ use crate::scheduler::now;
 
 #[derive(Default)]
 pub(crate) struct History {
-    pub(crate) events: Vec<Event>,
+    /// Events since the last [`complete`] or [`discard`].
+    events: Vec<Event>,
+    /// The checker judges each of these by itself.
+    pub(crate) completed: Vec<Vec<Event>>,
     pub(crate) counts: Counts,
     /// Checksum of all events and all bytes between nodes, with their times.
     pub(crate) digest: u32,
@@ -48,6 +51,16 @@ pub(crate) fn next_number() -> u64 {
         history.numbered += 1;
         history.numbered
     })
+}
+
+/// Hands the events so far to the checker.
+pub(crate) fn complete() {
+    HISTORY.with_borrow_mut(|history| history.completed.push(std::mem::take(&mut history.events)));
+}
+
+/// Drops the events since the last [`complete`].
+pub(crate) fn discard() {
+    HISTORY.with_borrow_mut(|history| history.events.clear());
 }
 
 /// Returns the history so far and begins a new one.

@@ -14,7 +14,7 @@ use axum::response::Response;
 use covey_contract::config::Config;
 use covey_log::marker::{Directory, Expected};
 use covey_log::segment::{Expect, Log, OpenError, Options, Writer};
-use covey_node::{Identity, Node, Observer, Obsolete, StartOptions, Started, peer_services, start};
+use covey_node::{Identity, Node, Observer, Obsolete, StartOptions, Started, peer_services, recover, start};
 use covey_peer::{Pool, Role, serve_streams};
 use covey_raft::Tuning;
 use covey_supervise::Supervisor;
@@ -39,6 +39,15 @@ pub(crate) enum Pod {
     Absent,
 }
 
+/// How a process begins.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Start {
+    #[default]
+    Usual,
+    /// As after `covey recover`.
+    Recovery,
+}
+
 pub(crate) struct Machine {
     ordinal: usize,
     pub(crate) pod: Pod,
@@ -50,6 +59,8 @@ pub(crate) struct Machine {
     is_failing: bool,
     /// Whether a bit of the log was flipped.
     is_damaged: bool,
+    /// Work of the next process before its node starts.
+    pub(crate) next_start: Start,
     /// Whether the disk is an older copy, which the others have not refused yet.
     pub(crate) is_rolled_back: bool,
     process: Option<Process>,
@@ -105,6 +116,7 @@ impl Machine {
             disk,
             is_failing,
             is_damaged,
+            next_start: Start::Usual,
             is_rolled_back,
             process,
             paused_until,
@@ -335,7 +347,13 @@ impl Machine {
         let options = self.start_options(identity.clone(), log.clone());
         let (draining, shutdown) = (CancellationToken::new(), options.shutdown.clone());
         let stop = Stop { draining, shutdown, log, restart: Arc::default() };
-        scheduler.spawn(serve(options, self.network.clone(), self.ordinal, Arc::clone(&started)));
+        scheduler.spawn(serve(
+            options,
+            std::mem::take(&mut self.next_start),
+            self.network.clone(),
+            self.ordinal,
+            Arc::clone(&started),
+        ));
         Process { scheduler, writer, identity, started, has_log_failed, stop }
     }
 
@@ -371,7 +389,10 @@ impl Machine {
 }
 
 /// Starts a node and serves its peers.
-async fn serve(options: StartOptions, network: Network, ordinal: usize, started: Arc<OnceLock<Started>>) {
+async fn serve(options: StartOptions, how: Start, network: Network, ordinal: usize, started: Arc<OnceLock<Started>>) {
+    if how == Start::Recovery {
+        recover(&options.config, &options.identity, &options.log).await.unwrap();
+    }
     let shutdown = options.shutdown.clone();
     let (node, membership) = start(options).await.unwrap();
     let routes =

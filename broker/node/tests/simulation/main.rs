@@ -26,6 +26,7 @@ mod machine;
 mod network;
 mod operator;
 mod plan;
+mod recovery;
 mod scheduler;
 mod schedules;
 mod world;
@@ -62,6 +63,7 @@ const EXPECTED: &[&str] = &[
     files::INTERRUPTED,
     schedules::REFUSALS,
     ballast::GRANTED,
+    recovery::RECOVERIES,
     full_queues::REFUSED,
     full_queues::CLOSED,
     "refusals of repeated publishes",
@@ -139,12 +141,17 @@ fn simulate(seed: u64) {
     files::install();
     faults::run(seed, Path::new("."));
     let history = history::take();
-    let report = covey_checker::check(&history.events, Fence::default().lease);
-    assert!(report.violations.is_empty(), "{}", report.violations.join("\n"));
+    let mut counts = history.counts;
+    for events in &history.completed {
+        let report = covey_checker::check(events, Fence::default().lease);
+        assert!(report.violations.is_empty(), "{}", report.violations.join("\n"));
+        for (name, count) in report.judged {
+            *counts.entry(name.into()).or_default() += count;
+        }
+    }
     println!("count {} simulated seconds", scheduler::now().as_secs());
     println!("digest {:08x}", history.digest);
-    let judged = report.judged.into_iter().map(|(name, count)| (name.to_owned(), count));
-    for (name, count) in history.counts.into_iter().chain(judged) {
+    for (name, count) in counts {
         println!("count {count} {name}");
     }
 }

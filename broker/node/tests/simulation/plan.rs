@@ -55,6 +55,8 @@ pub(crate) struct Plan {
     pub(crate) has_ballast: bool,
     /// Set if queues are small, and further clients fill theirs.
     pub(crate) has_full_queues: bool,
+    /// Set if the seed goes on with the loss of two disks and a recovery.
+    pub(crate) recovers: bool,
     /// The first faults, in order.
     pub(crate) faults: Vec<Fault>,
     /// Further faults are drawn from these until the clients have completed enough operations.
@@ -98,12 +100,12 @@ impl Plan {
             deletes_volumes: !loses_a_disk && !rolls_back,
             last_size: if seed % 40 == 13 { 5 } else { rng.random_range(3..=4) },
         });
-        let schedule = schedule_of(seed);
+        let (nodes, schedule) = (if seed % 10 == 3 { 5 } else { 3 }, schedule_of(seed));
         // The times in the schedules assume fast disks and links.
         let mut time =
             |millis: [u64; 3]| Duration::from_millis(if schedule.is_some() { millis[0] } else { pick(&millis, rng) });
         Self {
-            nodes: if seed % 10 == 3 { 5 } else { 3 },
+            nodes,
             write_time: time([4, 10, 25]),
             link_delay: time([5, 5, 20]),
             pace: if is_long { Pace::CALM } else { Pace(rng.random_range(2..=6)) },
@@ -113,6 +115,7 @@ impl Plan {
             has_ballast: seed % 20 == 10,
             // These seeds are short.
             has_full_queues: seed % 7 == 4,
+            recovers: seed % 7 == 2 && nodes == 3,
             faults,
             kinds,
             scaling,

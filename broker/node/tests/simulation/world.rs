@@ -13,7 +13,7 @@ use covey_types::GroupId;
 
 use crate::client::{Client, PUBLISHERS, Pace, Role};
 use crate::full_queues;
-use crate::history::{Event, count, record};
+use crate::history::{Event, complete, count, record};
 use crate::machine::{Machine, Pod};
 use crate::network::Network;
 use crate::operator::Operator;
@@ -108,11 +108,12 @@ impl World {
         record(Event::Settled);
     }
 
-    /// Lets the clients complete their operations, and then one of them read the retained messages.
+    /// Lets the clients complete their operations, and then one of them read the retained messages. That completes the history.
     pub(crate) fn finish(&mut self) {
         self.settle();
         self.clients.push(Client::new(self.clients.len(), Role::Reader, QoS::AtLeastOnce));
         self.run_until_silent();
+        complete();
     }
 
     /// Runs until most clients have their answers, but not beyond `end`.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use covey_codec::QoS;
+use covey_codec::topic::is_shared;
 use covey_mqtt::session::ConnectRequest;
 use tokio::sync::mpsc::error::TryRecvError;
 
@@ -135,6 +136,32 @@ impl Client {
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => self.parting = None,
             }
+        }
+    }
+
+    /// Ends its connections and forgets all that is in progress, as a client that is restarted. It takes its filters from its next CONNACK.
+    pub(crate) fn give_up(&mut self) {
+        (self.connection, self.abandoned, self.parting, self.doubted) = Default::default();
+        self.forget_connection();
+        self.forget_session();
+        self.has_given_up = true;
+        // The checker would not know how its session began.
+        if self.role == Role::Restarter {
+            self.role = Role::Subscriber;
+        }
+    }
+
+    /// Takes the filters of a CONNACK as its own. It joins its shares again, as docs/recovery.md demands.
+    pub(super) fn adopt(&mut self, filters: &[String]) {
+        self.filters = filters.iter().filter(|filter| !is_shared(filter)).cloned().collect();
+    }
+
+    /// Tells a new history of its subscriptions.
+    pub(crate) fn record_subscriptions(&self) {
+        let session = self.session.unwrap();
+        for filter in self.filters.iter().filter(|_| self.qos > QoS::AtMostOnce) {
+            record(Event::Requested { session, filter: filter.clone(), subscribe: true });
+            record(Event::Confirmed { session });
         }
     }
 

@@ -73,6 +73,7 @@ struct Flight {
 }
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Client {
     number: usize,
     pub(crate) role: Role,
@@ -96,6 +97,8 @@ pub(crate) struct Client {
     doubted: BTreeSet<usize>,
     /// Clean Start of its last CONNECT.
     clean_start: bool,
+    /// Set from [`give_up`](Self::give_up) until its next CONNACK.
+    has_given_up: bool,
     /// Last session of a [`Role::Restarter`].
     kept: Option<SessionId>,
     /// Set if it adds [ballast](crate::ballast) to each new session.
@@ -138,6 +141,7 @@ impl Client {
             parting: None,
             doubted: BTreeSet::new(),
             clean_start: false,
+            has_given_up: false,
             kept: None,
             takes_ballast: false,
             has_ballast: false,
@@ -387,6 +391,9 @@ impl Client {
             _ => SessionId::Transient(connection),
         };
         self.session = Some(session);
+        if std::mem::take(&mut self.has_given_up) {
+            self.adopt(&filters);
+        }
         count(OPERATIONS);
         let has_will = self.role.has_retained_will();
         record(Event::Connected { session, connection, has_will, present, filters: Some(filters) });
