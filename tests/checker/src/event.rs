@@ -96,6 +96,14 @@ pub enum Event {
     CutOff { node: usize, from: Duration, until: Duration },
     /// CONNECT with a will that only transient sessions subscribe to, with this filter. `has_will` is `false` for it.
     WillLeft { connection: ConnectionId, filter: String },
+    /// All events before this one have happened by this time.
+    Time(Duration),
+    /// A message expires no earlier than this. It follows its [`Event::Published`].
+    Expires { message: MessageId, at: Duration },
+    /// A connection has held its session at least until this time. Its will has a delay, and `has_will` is `false` for it.
+    Held { connection: ConnectionId, at: Duration, will_delay: Duration, expiry: Duration },
+    /// CONNACK of the next connection after such a one. No other claim of the client can have reached the shard since `former` was accepted.
+    Returned { former: ConnectionId, present: bool },
     /// The cluster is whole, and has had the time to publish the wills of all connections that have ended.
     Settled,
 }

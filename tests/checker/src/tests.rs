@@ -319,3 +319,29 @@ fn only_a_repeated_message_of_a_topic_that_may_overflow_arrives_after_a_later_on
     violates(&["order"], &[&sent, &again, &got(2, 1), &got(1, 2)]);
     violates(&["order"], &[&overflow, &sent, &got(2, 1), &got(1, 2)]);
 }
+
+fn time(seconds: u64) -> [Event; 1] {
+    [Event::Time(Duration::from_secs(seconds))]
+}
+
+#[test]
+fn a_delayed_will_and_the_end_of_a_session_do_not_come_early() {
+    let [at, will_delay, expiry] = [10, 2, 4].map(Duration::from_secs);
+    let (held, will) = ([Event::Held { connection: 1, at, will_delay, expiry }], got(1, 1));
+    let [resumed, expired] = [true, false].map(|present| [Event::Returned { former: 1, present }]);
+    violates(&[], &[&held, &will, &time(12), &expired, &time(14)]);
+    violates(&[], &[&held, &resumed, &time(11)]);
+    violates(&["not_early"], &[&held, &will, &time(11)]);
+    violates(&["not_early"], &[&held, &will, &time(12), &expired, &time(13)]);
+    violates(&["not_early"], &[&held, &resumed, &time(11), &will, &time(13)]);
+    violates(&["not_early"], &[&held, &expired, &time(14)]);
+}
+
+#[test]
+fn a_message_that_expires_is_owed_until_then() {
+    let ([published, puback], suback) = (acknowledged(1, false), subscribed(SESSION, TOPIC));
+    let expiring = [published, Event::Expires { message: 1, at: Duration::from_secs(5) }, puback];
+    violates(&[], &[&suback, &expiring, &got(1, 1), &got(2, 2), &time(4)]);
+    violates(&[], &[&suback, &expiring, &got(2, 2), &time(5)]);
+    violates(&["not_early"], &[&suback, &expiring, &got(2, 2), &time(4)]);
+}

@@ -17,10 +17,10 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::ballast;
 use crate::history::{ConnectionId, Event, Received, count, record};
 use crate::machine::Machine;
 use crate::scheduler::{TICK, now};
+use crate::{ballast, timers};
 
 /// Interval at which the lease is read after a [`FromNode::Goodbye`]. An epoch ends only after seconds without a lease.
 const LEASE_LOOK: Duration = Duration::from_millis(500);
@@ -120,6 +120,7 @@ async fn serve(
         drop(out.send(FromNode::Unavailable));
         return;
     }
+    let expires_soon = request.expiry == timers::SESSION_EXPIRY;
     let Ok(Connected { session_present, filters, session, mut events, .. }) = sessions.connect(request).await else {
         return;
     };
@@ -146,7 +147,13 @@ async fn serve(
             Some(packet) = publishes.next() => answer(packet),
             Some(packet) = others.next() => answer(packet),
             packet = packets.recv() => {
-                let Some(first) = packet else { break };
+                let Some(first) = packet else {
+                    // Its epoch has not ended, or an event would have closed it.
+                    if expires_soon && sessions.is_serving() {
+                        timers::record_held(id);
+                    }
+                    break;
+                };
                 // A broker handles the packets of one read together, so it never polls the answers to those before a DISCONNECT.
                 for packet in iter::once(first).chain(iter::from_fn(|| packets.try_recv().ok())) {
                     drop_will = matches!(packet, ToNode::Disconnect);

@@ -14,10 +14,10 @@ use crate::disk::Unsynced;
 use crate::history::{Event, count, counted, record};
 use crate::network::Link;
 use crate::operator::{LEFT, Operator};
-use crate::plan::Plan;
+use crate::plan::{Plan, Subject};
 use crate::scheduler::now;
 use crate::world::World;
-use crate::{ballast, full_queues, recovery};
+use crate::{ballast, full_queues, recovery, timers};
 
 /// Name of the count of faults that cut links.
 pub(crate) const PARTITIONS: &str = "partitions";
@@ -77,8 +77,10 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if plan.has_ballast {
         ballast::begin(&mut world);
     }
-    if plan.has_full_queues {
-        full_queues::begin(&mut world);
+    match plan.subject {
+        Some(Subject::FullQueues) => full_queues::begin(&mut world),
+        Some(Subject::Timers) => timers::begin(&mut world),
+        Some(Subject::Recovery) | None => {}
     }
     world.pace = plan.pace;
     let mut healed = now();
@@ -101,11 +103,11 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if plan.has_ballast {
         ballast::end(&mut world);
     }
-    if plan.has_full_queues {
+    if plan.subject == Some(Subject::FullQueues) {
         full_queues::end(&mut world);
     }
     world.finish();
-    if plan.recovers {
+    if plan.subject == Some(Subject::Recovery) {
         recovery::run(&mut world, &mut rng);
         world.pace = Pace::RUSH;
         world.run_for(Duration::from_secs(1));

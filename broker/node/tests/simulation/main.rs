@@ -29,6 +29,7 @@ mod plan;
 mod recovery;
 mod scheduler;
 mod schedules;
+mod timers;
 mod world;
 
 use std::collections::BTreeMap;
@@ -67,6 +68,10 @@ const EXPECTED: &[&str] = &[
     full_queues::REFUSED,
     full_queues::CLOSED,
     "refusals of repeated publishes",
+    "delayed wills",
+    "sessions resumed in time",
+    "expired sessions",
+    "expired messages",
     "owed messages",
     "owed wills",
     "wills owed to transient sessions",

@@ -53,16 +53,24 @@ pub(crate) struct Plan {
     pub(crate) schedule: Option<fn(&mut World)>,
     /// Set if one client has sessions with thousands of filters.
     pub(crate) has_ballast: bool,
-    /// Set if queues are small, and further clients fill theirs.
-    pub(crate) has_full_queues: bool,
-    /// Set if the seed goes on with the loss of two disks and a recovery.
-    pub(crate) recovers: bool,
+    pub(crate) subject: Option<Subject>,
     /// The first faults, in order.
     pub(crate) faults: Vec<Fault>,
     /// Further faults are drawn from these until the clients have completed enough operations.
     pub(crate) kinds: Vec<Fault>,
     /// Set in the seeds with [`Fault::Resize`].
     pub(crate) scaling: Option<Scaling>,
+}
+
+/// Further work of a seed, besides that of all seeds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subject {
+    /// Queues are small, and further clients fill theirs.
+    FullQueues,
+    /// Further clients have wills with a delay, and sessions and messages that expire.
+    Timers,
+    /// The seed goes on with the loss of two disks and a recovery.
+    Recovery,
 }
 
 /// How an operator changes the size of a cluster of five nodes.
@@ -114,8 +122,12 @@ impl Plan {
             // These seeds have three nodes.
             has_ballast: seed % 20 == 10,
             // These seeds are short.
-            has_full_queues: seed % 7 == 4,
-            recovers: seed % 7 == 2 && nodes == 3,
+            subject: match seed % 7 {
+                2 if nodes == 3 => Some(Subject::Recovery),
+                4 => Some(Subject::FullQueues),
+                5 => Some(Subject::Timers),
+                _ => None,
+            },
             faults,
             kinds,
             scaling,

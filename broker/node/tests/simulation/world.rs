@@ -17,7 +17,7 @@ use crate::history::{Event, complete, count, record};
 use crate::machine::{Machine, Pod};
 use crate::network::Network;
 use crate::operator::Operator;
-use crate::plan::Plan;
+use crate::plan::{Plan, Subject};
 use crate::scheduler::{now, tick};
 
 /// Number of shards.
@@ -47,7 +47,7 @@ impl World {
         let nodes = plan.nodes;
         let yaml = format!("cluster: {{name: simulation, uid: simulation, replicas: {nodes}, shards: {SHARDS}}}");
         let mut config = Config::parse(&yaml).unwrap();
-        if plan.has_full_queues {
+        if plan.subject == Some(Subject::FullQueues) {
             config.sessions.max_queued_bytes = full_queues::QUEUE_BYTES as u64;
         }
         let (config, network) = (Arc::new(config), Network::new(plan.link_delay));
@@ -166,6 +166,7 @@ impl World {
                 }
             }
             if now().as_millis().is_multiple_of(LOOK.as_millis()) {
+                record(Event::Time(now()));
                 self.count_elections();
                 if let Some(operator) = &mut self.operator {
                     operator.look(&mut self.machines);

@@ -30,6 +30,8 @@ pub(super) fn owed(events: &[Event]) -> Owed {
             Event::Published { message, topic, .. } => {
                 published.insert(*message, (position, topic));
             }
+            // `not_early` judges it.
+            Event::Expires { message, .. } => drop(published.remove(message)),
             Event::Acknowledged { message } => {
                 let Some(&(sent, topic)) = published.get(message) else { continue };
                 let sessions = subscribers.entry(topic).or_default();

@@ -6,6 +6,7 @@ mod delivered;
 mod disconnect;
 mod dup;
 mod never_twice;
+mod not_early;
 mod one_owner;
 mod order;
 mod refused;
@@ -48,6 +49,7 @@ pub fn check(events: &[Event], lease: Duration) -> Report {
         ("disconnect", disconnect::check(events, &mut judged)),
         ("dup", dup::check(events, &mut judged)),
         ("never_twice", never_twice::check(events, &mut judged)),
+        ("not_early", not_early::check(events, &mut judged)),
         ("one_owner", one_owner::check(events)),
         ("order", order::check(events, &owed)),
         ("refused", refused::check(events, &mut judged)),

@@ -12,6 +12,7 @@ use crate::connection::{Connection, FromNode, ToNode, text};
 use crate::history::{ConnectionId, Event, MessageId, SessionId, next_number, record};
 use crate::machine::Machine;
 use crate::scheduler::now;
+use crate::timers;
 
 /// Sessions of a [`Role::Restarter`] have numbers above this one; other durable sessions have the number of their client.
 const RESTARTED: usize = 1000;
@@ -31,19 +32,31 @@ impl Client {
         let will = if self.role == Role::Loner {
             record(Event::WillLeft { connection: id, filter: GONE.into() });
             Some(message(id, &format!("gone/{id}"), QoS::ExactlyOnce, false))
+        } else if self.role == Role::Sleeper {
+            timers::record_held(id);
+            Some(message(id, &format!("will/{id}"), QoS::ExactlyOnce, false))
         } else {
             let topic = if is_device { PRESENCE.into() } else { format!("will/{id}") };
             self.role.has_retained_will().then(|| message(id, &topic, QoS::ExactlyOnce, true))
         };
-        self.clean_start = !self.role.is_durable() || (self.role == Role::Restarter && rand::random_ratio(1, 3));
+        let expiry = match self.role {
+            Role::Sleeper => timers::SESSION_EXPIRY,
+            // The shard delivers only to the owner, so a device does not read the will that its own end has caused.
+            role if role.is_durable() || is_device => Duration::from_hours(1),
+            _ => Duration::ZERO,
+        };
+        self.clean_start = match self.role {
+            Role::Sleeper => false,
+            Role::Restarter => rand::random_ratio(1, 3),
+            role => !role.is_durable(),
+        };
         let request = ConnectRequest {
             client_id: text(&self.id()),
             assigned: false,
             principal: "someone".into(),
             version: self.version,
             clean_start: self.clean_start,
-            // The shard delivers only to the owner, so a device does not read the will that its own end has caused.
-            expiry: if self.role.is_durable() || is_device { Duration::from_hours(1) } else { Duration::ZERO },
+            expiry,
             receive_maximum: if self.role.is_durable() { rand::random_range(2..20) } else { u16::MAX },
             will,
             will_delay: self.will_delay,
@@ -73,11 +86,19 @@ impl Client {
 
     /// Sends DISCONNECT, closes the connection, or leaves it open.
     pub(super) fn leave_by_chance(&mut self) {
-        if self.session.is_some() && rand::random_ratio(1, 3) {
+        if self.role == Role::Sleeper {
+            self.go_to_sleep();
+        } else if self.session.is_some() && rand::random_ratio(1, 3) {
             self.disconnect();
         } else {
             self.leave(rand::random());
         }
+    }
+
+    /// Closes the connection and stays away for some time.
+    pub(super) fn go_to_sleep(&mut self) {
+        self.leave(false);
+        self.wakes += Duration::from_millis(rand::random_range(0..timers::SLEEP_MS));
     }
 
     /// Leaves the connection with all that it has not read. If it `stays_open`, its node does not notice.

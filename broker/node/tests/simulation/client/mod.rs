@@ -17,11 +17,11 @@ use tokio::sync::mpsc::error::TryRecvError;
 use self::ends::Parting;
 pub(crate) use self::role::Role;
 use crate::connection::{Connection, FromNode, ToNode, text};
-use crate::history::{Event, MessageId, Received, SessionId, count, next_number, record};
+use crate::history::{ConnectionId, Event, MessageId, Received, SessionId, count, next_number, record};
 use crate::machine::Machine;
 use crate::scheduler::now;
 use crate::world::SHARDS;
-use crate::{ballast, full_queues};
+use crate::{ballast, full_queues, timers};
 
 /// Name of the count of CONNECT, PUBLISH, SUBSCRIBE and UNSUBSCRIBE packets that were answered with success.
 pub(crate) const OPERATIONS: &str = "client operations";
@@ -95,6 +95,8 @@ pub(crate) struct Client {
     /// Nodes from which a claim of this client may still reach the shard. It would take the session over
     /// (docs/adr/0023-repeated-operations.md).
     doubted: BTreeSet<usize>,
+    /// Last accepted connection of a [`Role::Sleeper`], if no node was doubted then.
+    sole_claim: Option<ConnectionId>,
     /// Clean Start of its last CONNECT.
     clean_start: bool,
     /// Set from [`give_up`](Self::give_up) until its next CONNACK.
@@ -140,6 +142,7 @@ impl Client {
             abandoned: Vec::new(),
             parting: None,
             doubted: BTreeSet::new(),
+            sole_claim: None,
             clean_start: false,
             has_given_up: false,
             kept: None,
@@ -267,6 +270,11 @@ impl Client {
                 self.toggle(filter.into());
             }
             Role::Producer(_) | Role::Echo(_) if pace.once_in(50) => self.publish_large(rand::random_range(1..=8)),
+            Role::Ticker if self.flights.len() < WINDOW && pace.once_in(20) => {
+                self.publish(timers::TICKS.into(), false);
+            }
+            Role::Latecomer if may_request && self.filters.is_empty() => self.toggle(timers::TICKS.into()),
+            Role::Sleeper | Role::Latecomer if pace.once_in(50) => self.go_to_sleep(),
             Role::Reader if may_request => self.subscribe(EVERYTHING),
             _ => {}
         }
@@ -289,6 +297,9 @@ impl Client {
             message.payload = full_queues::payload(id);
         }
         record(Event::Published { message: id, topic, retain });
+        if self.role == Role::Ticker {
+            message.properties.message_expiry_interval = Some(timers::choose_expiry(id));
+        }
         self.send(ToNode::Publish(packet, message.clone().into()));
         self.flights.push(Flight { packet, id, message, has_pubrec: false });
     }
@@ -383,8 +394,12 @@ impl Client {
 
     fn on_connack(&mut self, present: bool, filters: Vec<String>) {
         let &Connection { id: connection, node, .. } = self.connection.as_ref().unwrap();
+        if let Some(former) = self.sole_claim.take().filter(|_| self.doubted.is_empty()) {
+            record(Event::Returned { former, present });
+        }
         // The shard refuses the earlier claims of this node from now on.
         self.doubted.remove(&node);
+        self.sole_claim = (self.role == Role::Sleeper && self.doubted.is_empty()).then_some(connection);
         let session = match self.role {
             Role::Restarter => self.resume_or_restart(connection, &filters),
             _ if self.role.is_durable() => SessionId::Durable(self.number),

@@ -35,11 +35,18 @@ pub(crate) enum Role {
     Consumer(&'static str),
     /// Is both for this topic.
     Echo(&'static str),
+    /// Has a will with a delay and a session that [expires soon](crate::timers), and often stays away for some seconds.
+    Sleeper,
+    /// Publishes messages that expire soon.
+    Ticker,
+    /// Subscribes to those, and often stays away for some seconds.
+    Latecomer,
     /// Reads all retained messages at the end.
     Reader,
 }
 
 impl Role {
+    /// Returns whether its session outlasts all its connections.
     pub(super) fn is_durable(self) -> bool {
         !matches!(
             self,
@@ -48,6 +55,7 @@ impl Role {
                 | Self::TransientWorker
                 | Self::TransientWatcher
                 | Self::Device
+                | Self::Sleeper
                 | Self::Reader
         )
     }

@@ -1,0 +1,46 @@
+//! Clients whose wills have a delay, and whose sessions and messages expire.
+
+use std::time::Duration;
+
+use covey_codec::QoS;
+
+use crate::client::{Client, Role};
+use crate::history::{ConnectionId, Event, MessageId, record};
+use crate::scheduler::now;
+use crate::world::World;
+
+/// Topic of the [`Role::Ticker`].
+pub(crate) const TICKS: &str = "ticks";
+/// Will delay of a [`Role::Sleeper`].
+const WILL_DELAY: Duration = Duration::from_secs(1);
+/// Session expiry of a [`Role::Sleeper`].
+pub(crate) const SESSION_EXPIRY: Duration = Duration::from_secs(2);
+/// Longest time for which a client that sleeps stays away, in milliseconds.
+pub(crate) const SLEEP_MS: u64 = 4000;
+
+/// Adds the clients. The subscription exists before the first message.
+pub(crate) fn begin(world: &mut World) {
+    for role in [Role::Latecomer, Role::Ticker, Role::Sleeper, Role::Sleeper, Role::Sleeper] {
+        let mut client = Client::new(world.clients.len(), role, QoS::ExactlyOnce);
+        client.will_delay = WILL_DELAY;
+        world.clients.push(client);
+    }
+    world.calm_down();
+}
+
+/// Returns the shortest time in which the clock of a node can count this one.
+fn at_least(time: Duration) -> Duration {
+    time.mul_f64(0.95)
+}
+
+/// Records that the connection of a [`Role::Sleeper`] ends no earlier than now.
+pub(crate) fn record_held(connection: ConnectionId) {
+    record(Event::Held { connection, at: now(), will_delay: at_least(WILL_DELAY), expiry: at_least(SESSION_EXPIRY) });
+}
+
+/// Chooses and records the expiry interval of a message that is published now, in seconds.
+pub(crate) fn choose_expiry(message: MessageId) -> u32 {
+    let seconds = rand::random_range(1..=3);
+    record(Event::Expires { message, at: now() + at_least(Duration::from_secs(seconds.into())) });
+    seconds
+}
