@@ -11,7 +11,7 @@ use covey_codec::{ProtocolVersion, QoS};
 use crate::client::{Client, Role};
 use crate::history::{Event, MessageId, counted, record};
 use crate::scheduler::{TICK, now};
-use crate::world::World;
+use crate::world::{ELECTIONS, World};
 
 /// Name of the count of publishes that were answered with 0x97.
 pub(crate) const REFUSED: &str = "refused publishes";
@@ -27,13 +27,15 @@ pub(crate) const QUEUE_BYTES: usize = CAPACITY * PAYLOAD_BYTES + PAYLOAD_BYTES /
 const COMMITTED: Duration = Duration::from_millis(500);
 
 const ECHO: Role = Role::Echo("large/echo");
+const ONCE: Role = Role::Producer("large/once");
+const SHARED: Role = Role::Producer("large/shared");
 /// Speaks MQTT 3.1.1. The checker sees the copies at QoS 0 of a topic with this ending.
 const OLD_PRODUCER: Role = Role::Producer("large/0");
 const CLIENTS: [(Role, QoS); 8] = [
     (ECHO, QoS::AtLeastOnce),
-    (Role::Producer("large/once"), QoS::ExactlyOnce),
+    (ONCE, QoS::ExactlyOnce),
     (Role::Consumer("large/once"), QoS::ExactlyOnce),
-    (Role::Producer("large/shared"), QoS::AtLeastOnce),
+    (SHARED, QoS::AtLeastOnce),
     (Role::Consumer("$share/workers/large/shared"), QoS::AtLeastOnce),
     (OLD_PRODUCER, QoS::ExactlyOnce),
     (Role::Consumer("large/0"), QoS::ExactlyOnce),
@@ -56,7 +58,12 @@ pub(crate) fn begin(world: &mut World) {
     client(world, OLD_PRODUCER).version = ProtocolVersion::V311;
     world.calm_down();
     demand_capacity(world);
-    demand_room_after_acknowledgements(world);
+    let refused = refused_without_elections(world, refill_behind_acknowledgements);
+    assert_eq!(refused, 0, "capacity: acknowledged messages have kept their room");
+    // So that each seed has refusals of repeated publishes.
+    overfill(world, ONCE);
+    client(world, ONCE).leave(false);
+    world.calm_down();
 }
 
 /// Demands that the faults have changed the capacity of no queue.
@@ -65,34 +72,48 @@ pub(crate) fn end(world: &mut World) {
     demand_capacity(world);
 }
 
-/// Sends each empty queue one message more than it takes, while its receiver sleeps. Exactly one must be refused.
+/// Demands that each empty queue refuses exactly the message that exceeds its capacity.
 fn demand_capacity(world: &mut World) {
-    let roles = CLIENTS.map(|(role, _)| role);
-    for producer in roles.into_iter().filter(|role| role.large_topic().is_some() && *role != OLD_PRODUCER) {
-        world.run_for(COMMITTED);
-        let before = counted(REFUSED);
-        client(world, producer).publish_large(CAPACITY + 1);
-        for role in roles {
-            client(world, role).wakes = now() + COMMITTED;
-        }
-        world.calm_down();
-        assert_eq!(counted(REFUSED) - before, 1, "capacity: refused publishes of {producer:?}");
+    for producer in [ECHO, ONCE, SHARED] {
+        let refused = refused_without_elections(world, |world| overfill(world, producer));
+        assert_eq!(refused, 1, "capacity: refused publishes of {producer:?}");
     }
 }
 
-/// Fills a queue again and again, directly behind the acknowledgements of its messages. None may be refused.
-fn demand_room_after_acknowledgements(world: &mut World) {
-    let before = counted(REFUSED);
+/// Runs a probe on empty queues, and returns the number of its refusals. It is repeated if a leader has changed meanwhile, because
+/// that loses acknowledgements and delays publishes.
+fn refused_without_elections(world: &mut World, probe: impl Fn(&mut World)) -> u64 {
+    loop {
+        let (elections, refused) = (counted(ELECTIONS), counted(REFUSED));
+        world.run_for(COMMITTED);
+        probe(world);
+        world.calm_down();
+        world.run_for(COMMITTED);
+        if counted(ELECTIONS) == elections {
+            return counted(REFUSED) - refused;
+        }
+    }
+}
+
+/// Sends a queue one message more than it takes, while all receivers sleep.
+fn overfill(world: &mut World, producer: Role) {
+    client(world, producer).publish_large(CAPACITY + 1);
+    for (role, _) in CLIENTS.into_iter().filter(|(role, _)| !matches!(role, Role::Producer(_))) {
+        client(world, role).wakes = now() + 2 * COMMITTED;
+    }
+}
+
+/// Fills a queue again and again, directly behind the acknowledgements of its messages.
+fn refill_behind_acknowledgements(world: &mut World) {
+    let refused = counted(REFUSED);
     for _ in 0..3 {
         client(world, ECHO).publish_large(CAPACITY);
         let expected = client(world, ECHO).taken + CAPACITY;
-        let is_done = |client: &Client| client.role == ECHO && client.taken == expected;
+        let is_done = |client: &Client| client.role == ECHO && client.taken >= expected;
         world.step_until("the client has its messages", TICK, |world| {
-            counted(REFUSED) > before || world.clients.iter().any(is_done)
+            counted(REFUSED) > refused || world.clients.iter().any(is_done)
         });
     }
-    world.calm_down();
-    assert_eq!(counted(REFUSED), before, "capacity: acknowledged messages have kept their room");
 }
 
 fn client(world: &mut World, role: Role) -> &mut Client {

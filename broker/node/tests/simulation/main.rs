@@ -49,7 +49,7 @@ const TIME_LIMIT: &str = "10m";
 
 /// Faults that must occur, and cases that the checker must judge, in [`SEEDS`] and in each hundred of a longer range.
 const EXPECTED: &[&str] = &[
-    "elections",
+    world::ELECTIONS,
     "crashes",
     faults::PARTITIONS,
     "takeovers",
@@ -65,7 +65,6 @@ const EXPECTED: &[&str] = &[
     schedules::REFUSALS,
     ballast::GRANTED,
     recovery::RECOVERIES,
-    full_queues::REFUSED,
     full_queues::CLOSED,
     "refusals of repeated publishes",
     "delayed wills",

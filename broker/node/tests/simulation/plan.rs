@@ -95,7 +95,7 @@ impl Plan {
             kinds.push(Fault::Resize);
             faults.extend(vec![Fault::Resize; if is_long { 6 } else { 2 }]);
         }
-        // A seed loses at most one disk, so that a majority is always left.
+        // Before a recovery a seed loses at most one disk, so that a majority is always left.
         let rolls_back = rolls_a_disk_back(seed);
         let loses_a_disk = !rolls_back && seed % 3 == 1;
         if loses_a_disk {

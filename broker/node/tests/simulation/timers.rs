@@ -26,6 +26,12 @@ pub(crate) fn begin(world: &mut World) {
         world.clients.push(client);
     }
     world.calm_down();
+    // So that each seed has a session that is resumed in time, and one that expires.
+    for (client, away) in world.clients.iter_mut().rev().zip([Duration::ZERO, 2 * SESSION_EXPIRY]) {
+        client.leave(false);
+        client.wakes += away;
+    }
+    world.calm_down();
 }
 
 /// Returns the shortest time in which the clock of a node can count this one.
@@ -38,9 +44,9 @@ pub(crate) fn record_held(connection: ConnectionId) {
     record(Event::Held { connection, at: now(), will_delay: at_least(WILL_DELAY), expiry: at_least(SESSION_EXPIRY) });
 }
 
-/// Chooses and records the expiry interval of a message that is published now, in seconds.
-pub(crate) fn choose_expiry(message: MessageId) -> u32 {
-    let seconds = rand::random_range(1..=3);
-    record(Event::Expires { message, at: now() + at_least(Duration::from_secs(seconds.into())) });
-    seconds
+/// Chooses and records the expiry interval of a message that is published now, in seconds. Some have none.
+pub(crate) fn choose_expiry(message: MessageId) -> Option<u32> {
+    let seconds = Some(rand::random_range(0..=3_u32)).filter(|seconds| *seconds > 0)?;
+    record(Event::Expires { message, at: now() + at_least(Duration::from_secs(u64::from(seconds))) });
+    Some(seconds)
 }

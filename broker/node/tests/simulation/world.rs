@@ -20,6 +20,8 @@ use crate::operator::Operator;
 use crate::plan::{Plan, Subject};
 use crate::scheduler::{now, tick};
 
+/// Name of the count of new leaders.
+pub(crate) const ELECTIONS: &str = "elections";
 /// Number of shards.
 pub(crate) const SHARDS: u16 = 3;
 /// Time in which a cluster without faults has to reach what is awaited.
@@ -213,7 +215,7 @@ impl World {
                 let known = self.terms.entry(group).or_insert(term);
                 if term > *known {
                     *known = term;
-                    count("elections");
+                    count(ELECTIONS);
                 }
             }
         }

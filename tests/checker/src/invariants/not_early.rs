@@ -48,7 +48,11 @@ fn sessions_and_wills(events: &[(&Event, Duration)], arrived: &BTreeSet<MessageI
             }
             Event::Returned { former, present } => {
                 let Some(&(will, end)) = due.get(former) else { continue };
-                count(judged, if *present { "sessions resumed in time" } else { "expired sessions" });
+                if !present {
+                    count(judged, "expired sessions");
+                } else if by < will {
+                    count(judged, "sessions resumed in time");
+                }
                 if by < end && !present {
                     return Err(format!("the session of connection {former} has ended by {by:?}, not {end:?}"));
                 }

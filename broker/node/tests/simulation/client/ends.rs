@@ -5,6 +5,7 @@ use std::time::Duration;
 use covey_codec::QoS;
 use covey_codec::topic::is_shared;
 use covey_mqtt::session::ConnectRequest;
+use covey_node::Node;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use super::{Client, GONE, PRESENCE, Role, SHARES, any_topic, message};
@@ -27,6 +28,12 @@ pub(super) struct Parting {
 
 impl Client {
     pub(super) fn connect(&mut self, machines: &[Machine]) {
+        let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
+        let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
+        // Below the present format level a node keeps fewer promises about refusals.
+        if self.role.large_topic().is_some() && !machines[node].node().is_some_and(Node::is_format_level_current) {
+            return;
+        }
         let id = next_number();
         let is_device = self.role == Role::Device;
         let will = if self.role == Role::Loner {
@@ -62,8 +69,6 @@ impl Client {
             will_delay: self.will_delay,
             access_revision: Some(1),
         };
-        let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
-        let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
         // Only a claim through the same node is sure to follow the end of the former connection.
         self.parting.take_if(|parting| parting.connection.node != node);
         self.connection = Some(Connection::open(id, machines, node, request));

@@ -298,7 +298,7 @@ impl Client {
         }
         record(Event::Published { message: id, topic, retain });
         if self.role == Role::Ticker {
-            message.properties.message_expiry_interval = Some(timers::choose_expiry(id));
+            message.properties.message_expiry_interval = timers::choose_expiry(id);
         }
         self.send(ToNode::Publish(packet, message.clone().into()));
         self.flights.push(Flight { packet, id, message, has_pubrec: false });
