@@ -368,7 +368,7 @@ pub enum Outcome {
     Unsubscribed(Vec<bool>),
     /// The message was handled.
     Enqueued {
-        /// Sessions that matched at QoS 1 or 2. 1 for a repetition, whose true count is not kept.
+        /// Sessions that matched at QoS 1 or 2. At most 1 for a repetition, whose true count is not kept.
         matched: u32,
         /// Sessions whose inbox took it; `matched - accepted` had no room. For a repetition 1, or 0 if no inbox took
         /// the first one.

@@ -61,8 +61,14 @@ impl ShardState {
     /// Applies [`Operation::Enqueue`](super::command::Operation::Enqueue).
     pub(super) fn enqueue(&mut self, enqueue: Enqueue, rows: &mut dyn Rows) -> Outcome {
         let Enqueue { sender, publication } = enqueue;
-        if let Some(answer) = self.check_number(sender) {
-            return answer;
+        match self.check_number(sender) {
+            // The shard does not remember that a message has matched nothing. Reporting it as queued would hide the refusal of
+            // another shard.
+            Some(Outcome::Enqueued { accepted: 1, .. }) if self.matching(&publication).is_empty() => {
+                return Outcome::Enqueued { matched: 0, accepted: 0 };
+            }
+            Some(answer) => return answer,
+            None => {}
         }
         let (matched, accepted) = match &publication.once {
             Some(once) if self.keys.is_refused(once) => (1, 0),
@@ -79,6 +85,7 @@ impl ShardState {
     /// Queues a new message. Returns the number of inboxes that it has matched, and of those that had room.
     fn offer(&mut self, publication: Publication, rows: &mut dyn Rows) -> (u32, u32) {
         let matches = self.matching(&publication);
+        self.note_live_copies(&publication, &matches);
         let once = publication.once.clone();
         let matched = u32::try_from(matches.len()).unwrap_or(u32::MAX);
         let accepted = self.store(publication, matches, false, rows);
@@ -121,18 +128,24 @@ impl ShardState {
     }
 
     /// Returns the sessions and shares with a match at QoS 1 or 2, each once.
-    fn matching(&mut self, message: &Publication) -> BTreeMap<SessionId, Match> {
+    fn matching(&self, message: &Publication) -> BTreeMap<SessionId, Match> {
         let Ok(name) = message.topic.parse::<Name>() else { return BTreeMap::new() };
         let mut matches = self.subscribers(&name, message.publisher.as_deref());
         // QoS 0 is not logged: those subscriptions are served by `qos0_matches`.
         matches.retain(|_, matched| matched.qos.min(message.qos) > QoS::AtMostOnce);
-        if let Some(index) = message.retained_index {
+        matches
+    }
+
+    /// Notes a message with the retain flag for those of its sessions that still await retained messages.
+    fn note_live_copies(&mut self, message: &Publication, matches: &BTreeMap<SessionId, Match>) {
+        if let Some(index) = message.retained_index
+            && let Ok(name) = message.topic.parse::<Name>()
+        {
             let name = SplitName::new(&name);
             for id in matches.keys() {
                 self.note_live_copy(*id, &name, index);
             }
         }
-        matches
     }
 
     /// Appends the message to every matching inbox that has room; returns the number of those. `is_retained` marks a retained

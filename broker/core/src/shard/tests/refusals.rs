@@ -67,3 +67,11 @@ fn the_repetition_of_a_publish_that_has_matched_nothing_does_not_count_as_queued
         assert_eq!(shard.apply(once(20, 2, 1, 1)), repeated);
     }
 }
+
+#[test]
+fn a_resent_message_that_matches_nothing_does_not_count_as_queued() {
+    let mut shard = Shard::default();
+    for _ in 0..2 {
+        assert_eq!(shard.apply(once(20, 1, 1, 1)), Outcome::Enqueued { matched: 0, accepted: 0 });
+    }
+}
