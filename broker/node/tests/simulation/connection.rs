@@ -34,6 +34,8 @@ pub(crate) enum ToNode {
     Subscribe(String, QoS),
     /// SUBSCRIBE with all filters of the [`ballast`].
     SubscribeBallast,
+    /// SUBSCRIBE with No Local, whose SUBACK the client ignores.
+    SubscribeNoLocal(&'static str),
     Unsubscribe(String),
     Pubrec(u16),
     /// PUBACK or PUBCOMP.
@@ -251,6 +253,10 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
         ToNode::Pubrel(packet) => session.release(id(packet)).map(move |_| FromNode::Pubcomp(packet)).boxed(),
         ToNode::Subscribe(filter, qos) => subscribe(session, [filter.clone()], qos, FromNode::Confirmed(filter)),
         ToNode::SubscribeBallast => subscribe(session, ballast::filters(), QoS::AtLeastOnce, FromNode::BallastGranted),
+        ToNode::SubscribeNoLocal(filter) => {
+            drop(session.subscribe(vec![Subscription { no_local: true, ..subscription(filter, QoS::AtLeastOnce) }]));
+            return None;
+        }
         ToNode::Unsubscribe(filter) => {
             session.unsubscribe(vec![text(&filter)]).map(|_| FromNode::Confirmed(filter)).boxed()
         }
@@ -270,14 +276,16 @@ fn subscribe(
     qos: QoS,
     granted: FromNode,
 ) -> BoxFuture<'static, FromNode> {
-    let wanted = filters.into_iter().map(|filter| {
-        let (no_local, retain_as_published, retain_handling, identifier) = Default::default();
-        Subscription { filter: text(&filter), qos, no_local, retain_as_published, retain_handling, identifier }
-    });
+    let wanted = filters.into_iter().map(|filter| subscription(&filter, qos));
     let is_granted = |code| matches!(code, ReasonCode::Success | ReasonCode::GrantedQos1 | ReasonCode::GrantedQos2);
     let suback =
         move |codes: Vec<ReasonCode>| if codes.into_iter().all(is_granted) { granted } else { FromNode::Refused };
     session.subscribe(wanted.collect()).map(suback).boxed()
+}
+
+fn subscription(filter: &str, qos: QoS) -> Subscription {
+    let (no_local, retain_as_published, retain_handling, identifier) = Default::default();
+    Subscription { filter: text(filter), qos, no_local, retain_as_published, retain_handling, identifier }
 }
 
 pub(crate) fn text(text: &str) -> MqttStr {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_codec::{ProtocolVersion, QoS};
+use covey_node::{DurableTotals, Node};
 
 use crate::client::{Client, Role};
 use crate::history::{Event, MessageId, counted, record};
@@ -23,11 +24,12 @@ const PAYLOAD_BYTES: usize = 24 << 10;
 const CAPACITY: usize = 5;
 /// Value of `sessions.maxQueuedBytes`. It has room for more than 1,500 small messages.
 pub(crate) const QUEUE_BYTES: usize = CAPACITY * PAYLOAD_BYTES + PAYLOAD_BYTES / 2;
-/// Time after which a leader has committed all acknowledgements, on a slow disk too.
-const COMMITTED: Duration = Duration::from_millis(500);
+/// Time for which receivers sleep during a probe. A slow disk commits all its messages in less.
+const SLEEP: Duration = Duration::from_secs(1);
 
 const ECHO: Role = Role::Echo("large/echo");
-const ONCE: Role = Role::Producer("large/once");
+/// Also subscribes to its topic with No Local, so that its shard gets messages which match nothing.
+pub(crate) const ONCE: Role = Role::Producer("large/once");
 const SHARED: Role = Role::Producer("large/shared");
 /// Speaks MQTT 3.1.1. The checker sees the copies at QoS 0 of a topic with this ending.
 const OLD_PRODUCER: Role = Role::Producer("large/0");
@@ -68,7 +70,6 @@ pub(crate) fn begin(world: &mut World) {
 
 /// Demands that the faults have changed the capacity of no queue.
 pub(crate) fn end(world: &mut World) {
-    world.settle();
     demand_capacity(world);
 }
 
@@ -84,22 +85,28 @@ fn demand_capacity(world: &mut World) {
 /// that loses acknowledgements and delays publishes.
 fn refused_without_elections(world: &mut World, probe: impl Fn(&mut World)) -> u64 {
     loop {
+        drain(world);
         let (elections, refused) = (counted(ELECTIONS), counted(REFUSED));
-        world.run_for(COMMITTED);
         probe(world);
-        world.calm_down();
-        world.run_for(COMMITTED);
+        drain(world);
         if counted(ELECTIONS) == elections {
             return counted(REFUSED) - refused;
         }
     }
 }
 
+/// Runs until the clients have their answers and all queues are empty.
+fn drain(world: &mut World) {
+    world.calm_down();
+    let is_empty = |node: &Node| DurableTotals::default().read(node).queued == 0;
+    world.run_until("all queues are empty", |world| world.is_whole() && world.nodes().all(is_empty));
+}
+
 /// Sends a queue one message more than it takes, while all receivers sleep.
 fn overfill(world: &mut World, producer: Role) {
     client(world, producer).publish_large(CAPACITY + 1);
     for (role, _) in CLIENTS.into_iter().filter(|(role, _)| !matches!(role, Role::Producer(_))) {
-        client(world, role).wakes = now() + 2 * COMMITTED;
+        client(world, role).wakes = now() + SLEEP;
     }
 }
 

@@ -144,7 +144,7 @@ impl World {
 
     /// Returns whether the cluster has its size, all nodes serve, and each group has a leader and the voters that it is to have,
     /// in sync.
-    fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         let led: BTreeSet<GroupId> = self.nodes().flat_map(Node::groups_led).collect();
         let is_settled = |node: &Node| node.groups_changing().next().is_none() && node.voters_behind().is_empty();
         self.operator.as_ref().is_none_or(Operator::is_done)

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
+use covey_checker::FORMER_FILTER;
 use covey_codec::QoS;
 use covey_codec::topic::is_shared;
 use covey_mqtt::session::ConnectRequest;
 use covey_node::Node;
 use tokio::sync::mpsc::error::TryRecvError;
 
-use super::{Client, GONE, PRESENCE, Role, SHARES, any_topic, message};
+use super::{Client, GONE, OPERATIONS, PRESENCE, Role, SHARES, any_topic, message};
 use crate::connection::{Connection, FromNode, ToNode, text};
-use crate::history::{ConnectionId, Event, MessageId, SessionId, next_number, record};
+use crate::history::{ConnectionId, Event, MessageId, SessionId, count, next_number, record};
 use crate::machine::Machine;
 use crate::scheduler::now;
-use crate::timers;
+use crate::{full_queues, timers};
 
 /// Sessions of a [`Role::Restarter`] have numbers above this one; other durable sessions have the number of their client.
 const RESTARTED: usize = 1000;
@@ -75,10 +76,54 @@ impl Client {
         self.renew_patience();
     }
 
+    pub(super) fn on_connack(&mut self, present: bool, filters: Vec<String>) {
+        let &Connection { id: connection, node, .. } = self.connection.as_ref().unwrap();
+        if let Some(former) = self.sole_claim.take().filter(|_| self.doubted.is_empty()) {
+            record(Event::Returned { former, present });
+        }
+        // The shard refuses the earlier claims of this node from now on.
+        self.doubted.remove(&node);
+        self.sole_claim = (self.role == Role::Sleeper && self.doubted.is_empty()).then_some(connection);
+        let session = match self.role {
+            Role::Restarter => self.resume_or_restart(connection, &filters),
+            _ if self.role.is_durable() => SessionId::Durable(self.number),
+            _ => SessionId::Transient(connection),
+        };
+        self.session = Some(session);
+        if std::mem::take(&mut self.has_given_up) {
+            self.adopt(&filters);
+        }
+        count(OPERATIONS);
+        let has_will = self.role.has_retained_will();
+        record(Event::Connected { session, connection, has_will, present, filters: Some(filters) });
+        for flight in &self.flights {
+            if flight.has_pubrec {
+                self.send(ToNode::Pubrel(flight.packet));
+            } else {
+                record(Event::Repeated { message: flight.id, qos: self.qos });
+                self.send(ToNode::Publish(flight.packet, flight.message.clone().into()));
+            }
+        }
+        if let Some(filter) = self.request.take() {
+            self.toggle(filter);
+        }
+        if self.role == full_queues::ONCE {
+            self.send(ToNode::SubscribeNoLocal(self.role.large_topic().unwrap()));
+        }
+        if self.role == Role::Device {
+            self.publish(PRESENCE.into(), true);
+        }
+        if self.role.is_durable() {
+            for former in &self.abandoned {
+                former.send(ToNode::Subscribe(FORMER_FILTER.into(), self.qos));
+            }
+        }
+    }
+
     /// Returns the session of a [`Role::Restarter`] whose CONNACK has these filters.
     ///
     /// Session Present does not tell: a Clean Start without an answer may have replaced the session with an empty one.
-    pub(super) fn resume_or_restart(&mut self, connection: ConnectionId, filters: &[String]) -> SessionId {
+    fn resume_or_restart(&mut self, connection: ConnectionId, filters: &[String]) -> SessionId {
         if let Some(session) = self.kept.filter(|_| !self.clean_start && !filters.is_empty()) {
             return session;
         }
@@ -178,7 +223,7 @@ impl Client {
     }
 
     /// Takes the filters of a CONNACK as its own. It joins its shares again, as docs/recovery.md demands.
-    pub(super) fn adopt(&mut self, filters: &[String]) {
+    fn adopt(&mut self, filters: &[String]) {
         self.filters = filters.iter().filter(|filter| !is_shared(filter)).cloned().collect();
     }
 

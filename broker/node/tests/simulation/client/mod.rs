@@ -392,47 +392,6 @@ impl Client {
         record(Event::Refused { message: self.flights.remove(place).id });
     }
 
-    fn on_connack(&mut self, present: bool, filters: Vec<String>) {
-        let &Connection { id: connection, node, .. } = self.connection.as_ref().unwrap();
-        if let Some(former) = self.sole_claim.take().filter(|_| self.doubted.is_empty()) {
-            record(Event::Returned { former, present });
-        }
-        // The shard refuses the earlier claims of this node from now on.
-        self.doubted.remove(&node);
-        self.sole_claim = (self.role == Role::Sleeper && self.doubted.is_empty()).then_some(connection);
-        let session = match self.role {
-            Role::Restarter => self.resume_or_restart(connection, &filters),
-            _ if self.role.is_durable() => SessionId::Durable(self.number),
-            _ => SessionId::Transient(connection),
-        };
-        self.session = Some(session);
-        if std::mem::take(&mut self.has_given_up) {
-            self.adopt(&filters);
-        }
-        count(OPERATIONS);
-        let has_will = self.role.has_retained_will();
-        record(Event::Connected { session, connection, has_will, present, filters: Some(filters) });
-        for flight in &self.flights {
-            if flight.has_pubrec {
-                self.send(ToNode::Pubrel(flight.packet));
-            } else {
-                record(Event::Repeated { message: flight.id, qos: self.qos });
-                self.send(ToNode::Publish(flight.packet, flight.message.clone().into()));
-            }
-        }
-        if let Some(filter) = self.request.take() {
-            self.toggle(filter);
-        }
-        if self.role == Role::Device {
-            self.publish(PRESENCE.into(), true);
-        }
-        if self.role.is_durable() {
-            for former in &self.abandoned {
-                former.send(ToNode::Subscribe(FORMER_FILTER.into(), self.qos));
-            }
-        }
-    }
-
     fn on_publish(&mut self, received: Received) {
         // Other subscribers get such a copy too, if it was sent before the route of their shard rose from QoS 0.
         if received.qos == QoS::AtMostOnce && received.topic.ends_with("/0") {
