@@ -213,8 +213,12 @@ impl Registry {
     ) -> u32 {
         let own = publisher.and_then(|client| Some(self.sessions.lock().clients.get(client)?.connection));
         let matches = self.filters.matches(name, |connection| own == Some(connection));
-        if once.is_some_and(|once| self.seen.lock().is_repeated(once, !matches.is_empty())) {
-            return 1;
+        if let Some(once) = once {
+            // The filters of a session that has ended match until they are swept.
+            let is_matched = matches.keys().any(|connection| self.sessions.lock().connections.contains_key(connection));
+            if self.seen.lock().is_repeated(once, is_matched) {
+                return 1;
+            }
         }
         if matches.is_empty() {
             return 0;
