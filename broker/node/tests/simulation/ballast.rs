@@ -8,7 +8,7 @@ use std::time::Duration;
 use covey_node::{MemoryKind, MemoryUse, Node};
 use covey_types::GroupId;
 
-use crate::client::{Client, Role};
+use crate::client::Role;
 use crate::history::{count, counted};
 use crate::scheduler::{TICK, now};
 use crate::world::World;
@@ -25,19 +25,28 @@ const FILTERS: usize = 3000;
 /// is charged less than 1 KiB.
 const USUAL_BYTES: u64 = 64 << 10;
 
+/// Tells whether a client adds ballast to each new session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ballast {
+    Unwanted,
+    /// It has not asked for it in its present session.
+    Wanted,
+    Requested,
+}
+
 pub(crate) fn filters() -> impl Iterator<Item = String> {
     (0..FILTERS).map(|number| format!("{PREFIX}{number}"))
 }
 
 /// Gives ballast to each new session of the [`Role::Restarter`].
 pub(crate) fn begin(world: &mut World) {
-    restarter(world).takes_ballast = true;
+    world.client(Role::Restarter).ballast = Ballast::Wanted;
 }
 
 /// Replaces a session that has all its ballast, restarts a follower during the sweep, and demands that no replica keeps any.
 /// The cluster must have three nodes.
 pub(crate) fn end(world: &mut World) {
-    let group = GroupId::shard(restarter(world).shard());
+    let group = GroupId::shard(world.client(Role::Restarter).shard());
     fill(world);
     replace_session(world, group);
     stop_a_follower(world, group);
@@ -51,9 +60,9 @@ pub(crate) fn end(world: &mut World) {
 fn fill(world: &mut World) {
     world.settle();
     let before = counted(GRANTED);
-    restarter(world).has_ballast = false;
+    world.client(Role::Restarter).ballast = Ballast::Wanted;
     world.run_until("the ballast is granted", |_| counted(GRANTED) > before);
-    restarter(world).takes_ballast = false;
+    world.client(Role::Restarter).ballast = Ballast::Unwanted;
     world.calm_down();
 }
 
@@ -64,7 +73,7 @@ fn replace_session(world: &mut World, group: GroupId) {
     let is_back = |world: &World| world.clients.iter().any(|client| client.role == Role::Restarter && client.is_idle());
     // Each CONNECT has Clean Start by chance.
     while !has_begun(world) {
-        restarter(world).leave(false);
+        world.client(Role::Restarter).leave(false);
         world.step_until("the client is connected", TICK, |world| has_begun(world) || is_back(world));
     }
 }
@@ -107,8 +116,4 @@ fn leader(world: &World, group: GroupId) -> Option<(usize, &Node)> {
 /// Returns the bytes that are charged for subscriptions in the fullest shard that the node leads.
 fn charged(node: &Node) -> u64 {
     MemoryUse::read(node, MemoryKind::DurableSubscriptions).used
-}
-
-fn restarter(world: &mut World) -> &mut Client {
-    world.clients.iter_mut().find(|client| client.role == Role::Restarter).unwrap()
 }

@@ -104,7 +104,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
         ballast::end(&mut world);
     }
     if plan.subject == Some(Subject::FullQueues) {
-        full_queues::end(&mut world);
+        full_queues::demand_capacity(&mut world);
     }
     world.finish();
     if plan.subject == Some(Subject::Recovery) {

@@ -5,12 +5,11 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use covey_codec::{ProtocolVersion, QoS};
 use covey_node::{DurableTotals, Node};
 
 use crate::client::{Client, Role};
-use crate::history::{Event, MessageId, counted, record};
+use crate::history::{Event, counted, record};
 use crate::scheduler::{TICK, now};
 use crate::world::{ELECTIONS, World};
 
@@ -44,37 +43,28 @@ const CLIENTS: [(Role, QoS); 8] = [
     (Role::Consumer("large/0"), QoS::AtMostOnce),
 ];
 
-/// Returns the number of a message with leading zeros.
-pub(crate) fn payload(id: MessageId) -> Bytes {
-    format!("{id:0PAYLOAD_BYTES$}").into()
-}
-
 /// Adds the clients, and tries their queues before the faults.
 pub(crate) fn begin(world: &mut World) {
     for (role, qos) in CLIENTS {
-        world.clients.push(Client::new(world.clients.len(), role, qos));
+        let client = world.add_client(role, qos);
         if let Some(topic) = role.large_topic() {
+            client.payload_bytes = PAYLOAD_BYTES..=PAYLOAD_BYTES;
             record(Event::MayOverflow { topic: topic.into() });
         }
     }
-    client(world, OLD_PRODUCER).version = ProtocolVersion::V311;
+    world.client(OLD_PRODUCER).version = ProtocolVersion::V311;
     world.calm_down();
     demand_capacity(world);
     let refused = refused_without_elections(world, refill_behind_acknowledgements);
     assert_eq!(refused, 0, "capacity: acknowledged messages have kept their room");
     // So that each seed has refusals of repeated publishes.
     overfill(world, ONCE);
-    client(world, ONCE).leave(false);
+    world.client(ONCE).leave(false);
     world.calm_down();
 }
 
-/// Demands that the faults have changed the capacity of no queue.
-pub(crate) fn end(world: &mut World) {
-    demand_capacity(world);
-}
-
 /// Demands that each empty queue refuses exactly the message that exceeds its capacity.
-fn demand_capacity(world: &mut World) {
+pub(crate) fn demand_capacity(world: &mut World) {
     for producer in [ECHO, ONCE, SHARED] {
         let refused = refused_without_elections(world, |world| overfill(world, producer));
         assert_eq!(refused, 1, "capacity: refused publishes of {producer:?}");
@@ -104,9 +94,9 @@ fn drain(world: &mut World) {
 
 /// Sends a queue one message more than it takes, while all receivers sleep.
 fn overfill(world: &mut World, producer: Role) {
-    client(world, producer).publish_large(CAPACITY + 1);
+    world.client(producer).publish_large(CAPACITY + 1);
     for (role, _) in CLIENTS.into_iter().filter(|(role, _)| !matches!(role, Role::Producer(_))) {
-        client(world, role).wakes = now() + SLEEP;
+        world.client(role).wakes = now() + SLEEP;
     }
 }
 
@@ -114,15 +104,11 @@ fn overfill(world: &mut World, producer: Role) {
 fn refill_behind_acknowledgements(world: &mut World) {
     let refused = counted(REFUSED);
     for _ in 0..3 {
-        client(world, ECHO).publish_large(CAPACITY);
-        let expected = client(world, ECHO).taken + CAPACITY;
+        world.client(ECHO).publish_large(CAPACITY);
+        let expected = world.client(ECHO).taken + CAPACITY;
         let is_done = |client: &Client| client.role == ECHO && client.taken >= expected;
         world.step_until("the client has its messages", TICK, |world| {
             counted(REFUSED) > refused || world.clients.iter().any(is_done)
         });
     }
-}
-
-fn client(world: &mut World, role: Role) -> &mut Client {
-    world.clients.iter_mut().find(|client| client.role == role).unwrap()
 }

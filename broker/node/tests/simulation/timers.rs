@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 
-use crate::client::{Client, Role};
+use crate::client::Role;
 use crate::history::{ConnectionId, Event, MessageId, record};
 use crate::scheduler::now;
 use crate::world::World;
@@ -21,9 +21,7 @@ pub(crate) const SLEEP_MS: u64 = 4000;
 /// Adds the clients. The subscription exists before the first message.
 pub(crate) fn begin(world: &mut World) {
     for role in [Role::Latecomer, Role::Ticker, Role::Sleeper, Role::Sleeper, Role::Sleeper] {
-        let mut client = Client::new(world.clients.len(), role, QoS::ExactlyOnce);
-        client.will_delay = WILL_DELAY;
-        world.clients.push(client);
+        world.add_client(role, QoS::ExactlyOnce).will_delay = WILL_DELAY;
     }
     world.calm_down();
     // So that each seed has a session that is resumed in time, and one that expires.

@@ -69,18 +69,28 @@ impl World {
             world.clients.push(Client::new(number, role, [QoS::AtLeastOnce, QoS::ExactlyOnce][number % 2]));
         }
         for role in [Role::Device, Role::Worker, Role::Worker, Role::TransientWorker] {
-            world.clients.push(Client::new(world.clients.len(), role, QoS::AtLeastOnce));
+            world.add_client(role, QoS::AtLeastOnce);
         }
         for _ in 0..nodes {
-            world.clients.push(Client::new(world.clients.len(), Role::Loner, QoS::AtLeastOnce));
+            world.add_client(Role::Loner, QoS::AtLeastOnce);
         }
-        world.clients.push(Client::new(world.clients.len(), Role::Restarter, QoS::ExactlyOnce));
+        world.add_client(Role::Restarter, QoS::ExactlyOnce);
         for role in [Role::Display, Role::TransientDisplay] {
-            world.clients.push(Client::new(world.clients.len(), role, QoS::AtMostOnce));
+            world.add_client(role, QoS::AtMostOnce);
         }
         world.clients.iter_mut().for_each(|client| client.burst = plan.burst);
         world.pace = Pace::CALM;
         world
+    }
+
+    pub(crate) fn add_client(&mut self, role: Role, qos: QoS) -> &mut Client {
+        self.clients.push(Client::new(self.clients.len(), role, qos));
+        self.clients.last_mut().unwrap()
+    }
+
+    /// Returns the first client with this role.
+    pub(crate) fn client(&mut self, role: Role) -> &mut Client {
+        self.clients.iter_mut().find(|client| client.role == role).unwrap()
     }
 
     fn form(&mut self) {
@@ -113,7 +123,7 @@ impl World {
     /// Lets the clients complete their operations, and then one of them read the retained messages. That completes the history.
     pub(crate) fn finish(&mut self) {
         self.settle();
-        self.clients.push(Client::new(self.clients.len(), Role::Reader, QoS::AtLeastOnce));
+        self.add_client(Role::Reader, QoS::AtLeastOnce);
         self.run_until_silent();
         complete();
     }

@@ -9,7 +9,9 @@ use covey_mqtt::session::ConnectRequest;
 use covey_node::Node;
 use tokio::sync::mpsc::error::TryRecvError;
 
-use super::{Client, GONE, OPERATIONS, PRESENCE, Role, SHARES, any_topic, message};
+use super::work::{any_topic, message};
+use super::{Client, GONE, OPERATIONS, PRESENCE, Role, SHARES};
+use crate::ballast::Ballast;
 use crate::connection::{Connection, FromNode, ToNode, text};
 use crate::history::{ConnectionId, Event, MessageId, SessionId, count, next_number, record};
 use crate::machine::Machine;
@@ -32,7 +34,7 @@ impl Client {
         let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
         let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
         // Below the present format level a node keeps fewer promises about refusals.
-        if self.role.large_topic().is_some() && !machines[node].node().is_some_and(Node::is_format_level_current) {
+        if self.may_be_refused() && !machines[node].node().is_some_and(Node::is_format_level_current) {
             return;
         }
         let id = next_number();
@@ -245,7 +247,10 @@ impl Client {
     }
 
     fn forget_session(&mut self) {
-        (self.filters, self.request, self.unreleased, self.has_ballast) = Default::default();
+        (self.filters, self.request, self.unreleased) = Default::default();
+        if self.ballast == Ballast::Requested {
+            self.ballast = Ballast::Wanted;
+        }
         self.flights.drain(..).for_each(|flight| record(Event::GivenUp { message: flight.id }));
     }
 }
