@@ -191,6 +191,7 @@ impl Session for NodeSession {
         for wanted in subscriptions.iter_mut().filter(|wanted| is_shared(&wanted.filter)) {
             wanted.qos = wanted.qos.min(QoS::AtLeastOnce);
         }
+        self.local.shares.lock().request(&subscriptions);
         let codes = if self.local.is_durable() {
             self.subscribe_durable(&subscriptions)
         } else {

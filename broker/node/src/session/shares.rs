@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_codec::topic::is_shared;
-use covey_codec::{PacketId, ReasonCode};
+use covey_codec::{MqttStr, PacketId, ReasonCode};
 use covey_core::shard::{Join, Operation, ShareId};
 use covey_mqtt::budget::Records;
 use covey_mqtt::session::{Event, Subscription};
 use covey_types::{InboxSeq, OwnerEpoch};
-use futures::future::join_all;
+use futures::future::{BoxFuture, OptionFuture, join_all};
 
 use super::context::SessionContext;
 use super::inflight::{Full, delivery};
@@ -47,6 +47,8 @@ pub(super) struct Shares {
     /// Shares that the client has left, and whose messages it may still work on. Their leaders hand those to no other member.
     /// The value is true once the leader has answered, and so hands out no more.
     left: BTreeMap<Box<str>, bool>,
+    /// Number of SUBSCRIBEs for each share that have not asked its shard yet.
+    requested: BTreeMap<MqttStr, usize>,
     /// Messages that the client has not acknowledged.
     unacknowledged: BTreeMap<PacketId, SharedMessage>,
     /// Number from which the next packet id is derived.
@@ -75,11 +77,38 @@ impl Shares {
     pub(super) fn new(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch, records: Records) -> Self {
         // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
         let next = owner.get().wrapping_mul(PACKET_STEP);
-        let (joined, left, unacknowledged) = Default::default();
-        let mut shares =
-            Self { receive_maximum, joined, left, unacknowledged, next, is_closed: false, text_bytes: 0, records };
+        let (joined, left, requested, unacknowledged) = Default::default();
+        let mut shares = Self {
+            receive_maximum,
+            joined,
+            left,
+            requested,
+            unacknowledged,
+            next,
+            is_closed: false,
+            text_bytes: 0,
+            records,
+        };
         filters.iter().filter(|filter| is_shared(filter)).for_each(|share| shares.join(share));
         shares
+    }
+
+    /// Notes the shares of a SUBSCRIBE that has arrived.
+    pub(super) fn request(&mut self, wanted: &[Subscription]) {
+        for wanted in wanted.iter().filter(|wanted| is_shared(&wanted.filter)) {
+            *self.requested.entry(wanted.filter.clone()).or_default() += 1;
+        }
+    }
+
+    /// Undoes [`request`](Self::request).
+    fn end_request(&mut self, wanted: &[Subscription]) {
+        for wanted in wanted {
+            match self.requested.get_mut(&wanted.filter) {
+                Some(1) => drop(self.requested.remove(&wanted.filter)),
+                Some(count) => *count -= 1,
+                None => {}
+            }
+        }
     }
 
     fn join(&mut self, share: &str) {
@@ -182,7 +211,9 @@ impl SessionContext {
             (shares.joined.clone(), shares.left.clone())
         };
         for share in left.keys() {
-            self.close_left(local, share);
+            // Also if a SUBSCRIBE that is still running has joined it again since.
+            local.shares.lock().forget_left(share);
+            self.shard_client_of(share).close_member(share, &local.client, local.owner);
         }
         for share in joined {
             let shard = self.shard_client_of(&share);
@@ -232,6 +263,7 @@ impl SessionContext {
 impl NodeSession {
     /// Joins the shares among the subscriptions that the session has admitted, and sets their codes for the SUBACK.
     pub(super) async fn join_shares(&self, wanted: &[Subscription], codes: &mut [ReasonCode]) {
+        self.local.shares.lock().end_request(wanted);
         let admitted = wanted.iter().zip(codes).filter(|(wanted, code)| is_shared(&wanted.filter) && !code.is_error());
         let admitted: Vec<_> = admitted.collect();
         // A packet can repeat a share thousands of times. It is joined once, with the options that would replace the others.
@@ -268,8 +300,19 @@ impl NodeSession {
         if code == ReasonCode::QuotaExceeded {
             local.shares.lock().leave(&share);
             self.context.confirm_left(local, &share);
+            OptionFuture::from(self.remove_refused(&wanted.filter)).await;
         }
         code
+    }
+
+    /// Removes the subscription of a durable session that the share has refused, unless a later SUBSCRIBE asks for it. That one has
+    /// reached the session's shard already, and without the subscription the share would dismiss the member.
+    fn remove_refused(&self, share: &MqttStr) -> Option<BoxFuture<'static, Vec<bool>>> {
+        let is_durable = self.local.is_durable();
+        // Locked until the operation is sent, so that it precedes the next SUBSCRIBE and the end of the connection.
+        let shares = self.local.shares.lock();
+        (is_durable && !shares.is_closed && !shares.requested.contains_key(share))
+            .then(|| self.unsubscribe_durable(&[share.as_str().into()]))
     }
 
     /// Leaves the shares among the filters. Returns whether the session was a member, per filter.

@@ -8,7 +8,8 @@ use covey_mqtt::session::{ConnectRequest, Connected, Message, Published, Session
 use covey_node::NodeSession;
 
 use crate::one_shard::{
-    SHARD, disconnect, during, keep_clients, publish, subscribe, take, term_of, undisturbed, until_queued,
+    SHARD, disconnect, during, keep_clients, publish, single_node_with, subscribe, take, term_of, undisturbed,
+    until_queued,
 };
 use crate::test_cluster::{TestCluster, delivery, filter, message, request, until, within};
 
@@ -78,14 +79,11 @@ const IN_OTHER_SHARD: &str = "observer-1";
 
 /// Returns one node with two shards. The queue of the offline session `worker` is full with one message of the topic `jobs`.
 async fn with_full_queue() -> TestCluster {
-    let mut cluster = TestCluster::configured(1, |config| {
+    let cluster = single_node_with(|config| {
         small_queues(config);
         (config.cluster.shards, config.sessions.max_queued_messages) = (2, 1);
     })
     .await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    until("the versions are known", || cluster.node(0).is_format_level_current()).await;
     let worker = cluster.admitted(0, "worker").await;
     subscribe(&worker.session, filter("jobs")).await;
     assert_eq!(publish(&cluster.admitted(0, "first").await.session, message("jobs", "0")).await, Published::Accepted);

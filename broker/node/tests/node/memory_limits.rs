@@ -7,10 +7,10 @@ use std::time::Duration;
 use covey_codec::ReasonCode;
 use covey_mqtt::session::{ConnectRequest, Connected, Ended, Message, Published, Session, Sessions};
 use covey_node::{MemoryKind, MemoryUse, NodeSession};
-use futures::future::join_all;
+use futures::future::{join_all, join3};
 
 use crate::bounds::{ENDED, clients_of};
-use crate::one_shard::take;
+use crate::one_shard::{disconnect, single_node, single_node_with, subscribe, take};
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
 /// Waits until the first node reports a use within `used`, and checks the limit that it reports.
@@ -22,14 +22,7 @@ async fn expect_use(cluster: &TestCluster, kind: MemoryKind, used: RangeInclusiv
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_ones_are_not() {
-    let mut cluster = TestCluster::configured(1, |config| {
-        config.cluster.shards = 1;
-        config.mqtt.max_buffered_bytes = 1 << 20;
-    })
-    .await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+    let cluster = single_node_with(|config| config.mqtt.max_buffered_bytes = 1 << 20).await;
     let wanted = |number: usize| filter(&format!("{number}/{}", "x".repeat(50_000)));
     // Bytes that the subscription `wanted(15)` is charged with its filter.
     let charge = 7 * 50_003 + 128 + 768;
@@ -53,13 +46,30 @@ async fn new_subscriptions_are_refused_when_their_memory_is_used_up_and_present_
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_keeps_a_shared_subscription_only_if_the_share_has_granted_its_last_subscribe() {
+    let cluster = small_node().await;
+    let share = |name: &str| filter(&clients_of(0, &format!("$share/{name}/jobs")).next().unwrap());
+    let (given_up, granted_later, refused) = (share("given-up"), share("later"), share("refused"));
+    let worker = clients_of(1, "worker").next().unwrap();
+    let session = cluster.admitted(0, &worker).await.session;
+    subscribe(&session, given_up.clone()).await;
+    let hoarder = cluster.admitted(0, &clients_of(0, "hoarder").next().unwrap()).await.session;
+    within("SUBACK", hoarder.subscribe((0..100).map(|number| filter(&number.to_string())).collect())).await;
+
+    let first = session.subscribe(vec![granted_later.clone(), refused]);
+    let making_room = session.unsubscribe(vec![given_up.filter]);
+    let second = session.subscribe(vec![granted_later.clone()]);
+    let (first, _, second) = within("the answers", join3(first, making_room, second)).await;
+    assert_eq!((first, second), (vec![ReasonCode::QuotaExceeded; 2], vec![ReasonCode::GrantedQos1]));
+    disconnect(&session).await;
+    assert_eq!(cluster.admitted(0, &worker).await.filters, [granted_later.filter]);
+}
+
 /// Without the limit, one client could make each match of a topic take hundreds of milliseconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn deep_filters_with_new_patterns_are_refused_at_their_limit_and_ordinary_ones_are_not() {
-    let mut cluster = TestCluster::configured(1, |config| config.cluster.shards = 1).await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+    let cluster = single_node().await;
     let deep = |bits: u16| {
         filter(&(0..16).map(|level| if bits >> level & 1 == 0 { "a" } else { "+" }).collect::<Vec<_>>().join("/"))
     };

@@ -29,13 +29,20 @@ pub(crate) async fn cluster(configure: impl FnOnce(&mut Config)) -> TestCluster 
 
 /// Returns one node that serves.
 pub(crate) async fn single_node() -> TestCluster {
+    single_node_with(|_| ()).await
+}
+
+/// The same with another configuration, which may have more shards.
+pub(crate) async fn single_node_with(configure: impl FnOnce(&mut Config)) -> TestCluster {
     let mut cluster = TestCluster::configured(1, |config| {
         config.cluster.shards = 1;
         keep_clients(config);
+        configure(config);
     })
     .await;
     cluster.form().await;
     cluster.all_serve().await;
+    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
     cluster
 }
 
