@@ -40,14 +40,19 @@ impl ShardState {
         }
     }
 
+    /// Returns whether a claim is above the last one of its node that was applied. No other one opens a session or leaves a will.
+    pub fn is_new_claim(&self, claim: &Claim) -> bool {
+        self.last_claims.get(&claim.node).is_none_or(|last| (claim.epoch, claim.connection) > *last)
+    }
+
     /// Records a claim as the last one of its node. Returns `false` if it is not above the last one.
     fn note_claim(&mut self, claim: &Claim, rows: &mut dyn Rows) -> bool {
         if self.format_level < ORDERED_CLAIMS {
             return true;
         }
-        let place = (claim.epoch, claim.connection);
-        let is_new = self.last_claims.get(&claim.node).is_none_or(|last| place > *last);
+        let is_new = self.is_new_claim(claim);
         if is_new {
+            let place = (claim.epoch, claim.connection);
             self.last_claims.insert(claim.node, place);
             rows.put(rows::key(b'c', &[claim.node.get()]), rows::encode(&place));
         }

@@ -58,17 +58,12 @@ impl Leader {
         let (room, filter_bytes, due) = {
             let state = self.replica.state.lock();
             let session = state.session_of(&claim.client).map(|(_, session)| session);
-            let is_new = claim.expiry > 0 && !session.is_some_and(|session| session.profile.durable);
-            let has_room_for_new = || {
-                state.session_bytes() < self.memory.session_limit()
-                    && self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
-            };
-            let room = (!is_new || has_room_for_new()).then(|| self.admit_will(term, &state, &claim)).flatten();
+            let room = self.admit_claim(term, &state, &claim);
             let due = session.and_then(|session| due_operation(session, term.batch.time()));
             (room, session.map_or(0, Session::filter_bytes), due)
         };
         if room.is_none() && self.format_level.is_at_least(FormatLevel::ORDERED_CLAIMS) {
-            // The same claim may be on its way into the log, from a former link.
+            // A later leader may have applied the same claim, so the refusal has to be committed.
             let withdraw = Operation::Withdraw { holder: claim.holder(), client: claim.client };
             return term.batch.push(withdraw, Waiter::Refused { link, id });
         }

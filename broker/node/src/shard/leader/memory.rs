@@ -3,11 +3,12 @@
 //! Subscriptions and wills are spread evenly, so each shard has an equal part of their limits. A few queues can hold most messages, so
 //! the shards of a node share one limit for those: each may grow by an equal part of what is free, and its leader renews that grant.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_core::shard::{Claim, Operation, QueueLimits, ShardState, Will};
 use covey_core::topic::PATTERN_LEVELS;
-use covey_types::{GroupId, ShardId};
+use covey_types::{ConnectionId, GroupId, NodeEpoch, NodeId, ShardId};
 use tracing::warn;
 
 use super::batch::Waiter;
@@ -43,7 +44,7 @@ impl Memory {
     }
 
     /// Returns the bytes of the durable sessions of one shard from which new ones are refused.
-    pub(super) fn session_limit(&self) -> u64 {
+    fn session_limit(&self) -> u64 {
         2 * self.budget / self.shards()
     }
 
@@ -129,6 +130,8 @@ pub(super) struct Limits {
     pub(super) held: Vec<ShardId>,
     /// Wills that are on their way into the log.
     pub(super) wills: WillBytes,
+    /// Epoch and connection of the last claim that this term has admitted, by node.
+    last_admitted: BTreeMap<NodeId, (NodeEpoch, ConnectionId)>,
     /// True while the warning that subscriptions are near their limit need not be repeated.
     has_warned_of_subscriptions: bool,
     /// The same for queues.
@@ -144,6 +147,7 @@ impl Limits {
             subscriptions: state.subscription_limit(),
             queues: state.queue_limits(),
             wills: WillBytes::default(),
+            last_admitted: BTreeMap::new(),
             has_warned_of_subscriptions: false,
             has_warned_of_queues: false,
             has_warned_of_patterns: false,
@@ -269,11 +273,32 @@ impl Leader {
         }
     }
 
-    /// Counts the will of a claim until [`WillBytes::settle`], and returns what it has counted. Returns `None` if there is no room.
-    pub(super) fn admit_will(&self, term: &mut Term, state: &ShardState, claim: &Claim) -> Option<WillBytes> {
-        let Some(will) = &claim.will else { return Some(WillBytes::default()) };
-        let former = state.session_of(&claim.client).and_then(|(_, session)| session.profile.will.as_ref());
-        term.limits.wills.admit(&self.memory, state.will_bytes(), will.bytes(), former.map_or(0, Will::bytes))
+    /// Counts the will of a claim until [`WillBytes::settle`], and returns what it has counted. Returns `None` if there is no room for
+    /// the session or the will.
+    ///
+    /// A resent claim takes no room. Its first copy may have used up the last, and a refusal would not undo the takeover.
+    pub(super) fn admit_claim(&self, term: &mut Term, state: &ShardState, claim: &Claim) -> Option<WillBytes> {
+        let place = (claim.epoch, claim.connection);
+        if !state.is_new_claim(claim) || term.limits.last_admitted.get(&claim.node).is_some_and(|last| place <= *last) {
+            return Some(WillBytes::default());
+        }
+        let former = state.session_of(&claim.client).map(|(_, session)| &session.profile);
+        let adds_session = claim.expiry > 0 && !former.is_some_and(|former| former.durable);
+        if adds_session && !self.has_room_for_session(state, claim) {
+            return None;
+        }
+        let former_will = former.and_then(|former| former.will.as_ref()).map_or(0, Will::bytes);
+        let counted = match &claim.will {
+            Some(will) => term.limits.wills.admit(&self.memory, state.will_bytes(), will.bytes(), former_will)?,
+            None => WillBytes::default(),
+        };
+        term.limits.last_admitted.insert(claim.node, place);
+        Some(counted)
+    }
+
+    fn has_room_for_session(&self, state: &ShardState, claim: &Claim) -> bool {
+        state.session_bytes() < self.memory.session_limit()
+            && self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
     }
 }
 
