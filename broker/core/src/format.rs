@@ -51,6 +51,7 @@ fn meta_and_retained_groups_keep_their_bytes() {
     retained_entries(&mut samples);
     retained_rows(&mut samples);
     retained_once(&mut samples);
+    retained_refusal(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -131,6 +132,7 @@ fn write(number: u64, topic: &str) -> retained::Write {
         expiry: Some(1101),
         empty: false,
         once: None,
+        refusal: retained::Refusal::Temporary,
         body: Bytes::from_static(b"body"),
     }
 }
@@ -181,6 +183,17 @@ fn retained_once(samples: &mut Samples) {
     retained::RetainedState::new(1 << 20).apply(406, entry, &mut rows);
     rows.retain(|key, _| key.starts_with(b"o"));
     stored(samples, "retained", &rows);
+}
+
+fn retained_refusal(samples: &mut Samples) {
+    let once = Some(crate::shard::Once { key: "k".into(), number: 1118, floor: 1117 });
+    let writes = vec![retained::Write { once, refusal: retained::Refusal::Final, ..write(1, "t") }];
+    let entry = retained::Entry { time: 1119, writes, ..retained::Entry::default() };
+    samples.row("retained.Entry.final_refusal", &entry.encode());
+    let mut rows = BTreeMap::new();
+    retained::RetainedState::new(0).apply(407, entry, &mut rows);
+    rows.retain(|key, _| key.starts_with(b"o"));
+    stored(samples, "retained.refused", &rows);
 }
 
 /// Adds the rows of a state machine, with their keys.

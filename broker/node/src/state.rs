@@ -358,6 +358,7 @@ mod tests {
                 expiry,
                 empty: false,
                 once: None,
+                refusal: retained::Refusal::Temporary,
                 body,
             };
             let time = replica.time();

@@ -1,7 +1,7 @@
 //! Loads of the retained group: messages up to the default limit are stored, searched, and expire together.
 
 use covey_codec::QoS;
-use covey_core::retained::{Entry, MAX_WRITES, RetainedState, Write};
+use covey_core::retained::{Entry, MAX_WRITES, Refusal, RetainedState, Write};
 use covey_types::{NodeEpoch, NodeId};
 
 use crate::{Collected, Longest, print_medians};
@@ -30,6 +30,7 @@ fn store(state: &mut RetainedState, topic: impl Fn(u64) -> String) -> Longest {
         expiry: Some(1),
         empty: false,
         once: None,
+        refusal: Refusal::Temporary,
         body: body(&topic(number)),
     };
     let (mut longest, mut numbers) = (Longest::default(), 1..);

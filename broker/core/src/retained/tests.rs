@@ -1,6 +1,7 @@
 //! The state machine of the retained group, entry by entry.
 
 use super::*;
+use crate::shard::Once;
 
 fn write(number: u64, topic: &str, body: &'static [u8]) -> Write {
     let body = Bytes::from_static(body);
@@ -13,6 +14,7 @@ fn write(number: u64, topic: &str, body: &'static [u8]) -> Write {
         expiry: None,
         empty: body.is_empty(),
         once: None,
+        refusal: Refusal::Temporary,
         body,
     }
 }
@@ -197,13 +199,16 @@ struct Group {
     state: RetainedState,
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
     index: u64,
+    /// Of the next writes.
+    refusal: Refusal,
 }
 
 impl Group {
     fn write(&mut self, key: &str, number: u64, floor: u64, body: &'static [u8]) -> Outcome {
         self.index += 1;
         let once = Some(Once { key: key.into(), number, floor });
-        let writes = vec![Write { epoch: NodeEpoch::new(self.index), once, ..write(1, "state", body) }];
+        let writes =
+            vec![Write { epoch: NodeEpoch::new(self.index), once, refusal: self.refusal, ..write(1, "state", body) }];
         let entry = Entry { limit: Some(MESSAGE_OVERHEAD + 10), writes, ..Entry::default() }.encode();
         self.state.apply(self.index, Entry::decode(&entry).unwrap(), &mut self.rows)[0]
     }
@@ -233,6 +238,18 @@ fn a_write_that_did_not_fit_is_no_repetition() {
     for _ in 0..2 {
         assert_eq!(group.write("w:0:1", 1, 0, b"more than ten bytes"), Outcome::Full);
     }
+}
+
+#[test]
+fn a_final_refusal_holds_after_a_restart_but_not_against_a_client_that_cannot_be_told_of_it() {
+    let mut group = Group { refusal: Refusal::Final, ..Group::default() };
+    assert_eq!(group.write("q:device:1", 1, 1, b"more than ten bytes"), Outcome::Full);
+    group.restart();
+    assert_eq!(group.write("q:device:1", 1, 1, b"fits"), Outcome::Full);
+    group.refusal = Refusal::Temporary;
+    assert_eq!(group.write("q:device:1", 1, 1, b"fits"), Outcome::Stored);
+    group.refusal = Refusal::Final;
+    assert_eq!(group.write("q:device:1", 1, 1, b"fits"), Outcome::Repeated { index: 3 });
 }
 
 #[test]

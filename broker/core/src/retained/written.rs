@@ -1,4 +1,4 @@
-//! Writes with an exactly-once key that the retained group has stored, so that it does not store them again.
+//! Writes with an exactly-once key that the retained group has stored or refused for good, so that it stores no further copy.
 //!
 //! Invariant: the keys are charged at most [`MAX_BYTES`]. Those that were not used for the longest time are forgotten, in
 //! the same order on every replica.
@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::Outcome;
 use crate::rows::{self, Rows};
 use crate::shard::Once;
 
@@ -16,6 +17,8 @@ const MAX_BYTES: usize = 16 << 20;
 const KEY_BYTES: usize = 400;
 /// Bytes that a number is charged.
 const NUMBER_BYTES: usize = 32;
+/// Stands in place of the log index of a number that was refused.
+const REFUSED: u64 = u64::MAX;
 
 /// Value of a row `o`: the writes of one key.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -24,7 +27,7 @@ pub(super) struct Numbers {
     used: u64,
     /// Numbers below this one count as stored.
     floor: u64,
-    /// Log index of each number from the floor on that was stored.
+    /// Log index of each number from the floor on that was stored, or [`REFUSED`].
     indexes: BTreeMap<u64, u64>,
 }
 
@@ -39,18 +42,19 @@ pub(super) struct Written {
 }
 
 impl Written {
-    /// Returns the log index at which the message was stored, 0 if it is below the floor; `None` for a new one.
-    pub(super) fn index_of(&self, once: &Once) -> Option<u64> {
+    /// Returns [`Outcome::Repeated`] or [`Outcome::Full`] for a message that was noted or is below the floor; `None` for a new one.
+    pub(super) fn outcome_of(&self, once: &Once) -> Option<Outcome> {
         let numbers = self.keys.get(&once.key)?;
-        if once.number < numbers.floor { Some(0) } else { numbers.indexes.get(&once.number).copied() }
+        let index = if once.number < numbers.floor { 0 } else { *numbers.indexes.get(&once.number)? };
+        Some(if index == REFUSED { Outcome::Full } else { Outcome::Repeated { index } })
     }
 
-    /// Notes that the message was stored at the log index.
-    pub(super) fn note(&mut self, once: Once, index: u64, rows: &mut dyn Rows) {
+    /// Notes that the message was stored at the log index, or refused with [`Outcome::Full`].
+    pub(super) fn note(&mut self, once: Once, index: u64, outcome: Outcome, rows: &mut dyn Rows) {
         let mut numbers = self.take(&once.key).unwrap_or_default();
         numbers.used = index;
         numbers.floor = numbers.floor.max(once.floor);
-        numbers.indexes.insert(once.number, index);
+        numbers.indexes.insert(once.number, if outcome == Outcome::Full { REFUSED } else { index });
         numbers.indexes = numbers.indexes.split_off(&numbers.floor);
         rows.put(row_key(&once.key), rows::encode(&numbers));
         self.insert(once.key, numbers);

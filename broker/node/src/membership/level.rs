@@ -14,7 +14,7 @@ use super::Membership;
 use crate::network::Reports;
 
 /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 9;
+pub(super) const OWN: u32 = 10;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -47,6 +47,8 @@ impl FormatLevel {
     pub(crate) const REPEATED_QOS2: u32 = covey_core::shard::REPEATED_QOS2;
     /// Shards apply `Operation::Refuse`, and do not report the repetition of a QoS 2 publish as queued if it has matched nothing.
     pub(crate) const FINAL_REFUSALS: u32 = covey_core::shard::FINAL_REFUSALS;
+    /// The retained group applies `Refusal::Final`.
+    pub(crate) const FINAL_RETAINED_REFUSALS: u32 = covey_core::retained::FINAL_RETAINED_REFUSALS;
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey_core::retained::{Entry, Message, Outcome, Write};
+use covey_core::retained::{Entry, Message, Outcome, Refusal, RetainedState, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Position};
 use covey_mqtt::budget::Budget;
@@ -145,21 +145,24 @@ impl RetainedMessages {
     /// Queues a write. `empty` tells that the payload is empty, which deletes the retained message. The
     /// receiver resolves to the log index and the outcome, or to an error if the epoch is over first.
     ///
-    /// Writes to one topic, and those of one publisher, are committed in the order of the calls.
-    pub(crate) fn store(&self, epoch: NodeEpoch, message: &Publication, empty: bool) -> Stored {
+    /// Writes to one topic, and those of one publisher, are committed in the order of the calls, but see
+    /// [`split_by_limit`](Self::split_by_limit).
+    pub(crate) fn store(&self, epoch: NodeEpoch, message: &Publication, empty: bool, refusal: Refusal) -> Stored {
         let body = match &message.publisher {
             Some(publisher) if !empty => with_publisher(&message.body, publisher),
             _ => message.body.clone(),
         };
-        self.queue(epoch, message, empty, self.window.attach(body, window::size(message)))
+        self.queue(epoch, message, empty, refusal, self.window.attach(body, window::size(message)))
     }
 
     /// Does the same for a will. It counts in the window of its leader, and must not keep publishers out of this one.
     pub(crate) fn store_will(&self, epoch: NodeEpoch, will: &Publication, empty: bool) -> Stored {
-        self.queue(epoch, will, empty, will.body.clone())
+        self.queue(epoch, will, empty, Refusal::Temporary, will.body.clone())
     }
 
-    fn queue(&self, epoch: NodeEpoch, message: &Publication, empty: bool, body: Bytes) -> Stored {
+    fn queue(&self, epoch: NodeEpoch, message: &Publication, empty: bool, refusal: Refusal, body: Bytes) -> Stored {
+        let may_be_final =
+            message.once.is_some() && self.format_level.is_at_least(FormatLevel::FINAL_RETAINED_REFUSALS);
         let (answer, receiver) = oneshot::channel();
         let write = Write {
             node: self.node,
@@ -171,6 +174,7 @@ impl RetainedMessages {
             expiry: message.expiry,
             empty,
             once: message.once.clone().filter(|_| self.may_write_keys()),
+            refusal: if may_be_final { refusal } else { Refusal::Temporary },
             body,
         };
         tell(&self.jobs, Job { write, publisher: message.publisher.clone(), answer });
@@ -254,8 +258,9 @@ impl RetainedMessages {
                 }
             }
             std::iter::from_fn(|| jobs.try_recv().ok()).for_each(|job| waiting.push(job));
-            let batch = self.number(waiting.take_batch());
-            self.commit(batch, &shutdown).await;
+            for batch in self.split_by_limit(waiting.take_batch()) {
+                self.commit(self.number(batch), &shutdown).await;
+            }
         }
     }
 
@@ -298,8 +303,21 @@ impl RetainedMessages {
     /// that a message can be replaced by one that is no larger.
     fn limit_for(&self, writes: &[Write]) -> u64 {
         let (limit, state) = (self.replica.limit, self.replica.state.read());
-        let is_known = |write: &Write| write.empty || state.index_of(&write.topic).is_some();
-        if state.bytes() > limit && writes.iter().all(is_known) { state.bytes() } else { limit }
+        if state.bytes() > limit && !writes.iter().any(|write| adds_topic(write, &state)) {
+            state.bytes()
+        } else {
+            limit
+        }
+    }
+
+    /// Above a limit that was lowered, moves the writes with a new topic to a second batch. They would have the others refused too.
+    /// They are overtaken then, but they change nothing unless the first batch makes room.
+    fn split_by_limit(&self, batch: Vec<Job>) -> [Vec<Job>; 2] {
+        let state = self.replica.state.read();
+        if state.bytes() <= self.replica.limit {
+            return [batch, Vec::new()];
+        }
+        batch.into_iter().partition::<Vec<_>, _>(|job| !adds_topic(&job.write, &state)).into()
     }
 
     /// Encodes an entry with the present group time and the limit of this node.
@@ -328,6 +346,10 @@ impl RetainedMessages {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
+
+fn adds_topic(write: &Write, state: &RetainedState) -> bool {
+    !write.empty && state.index_of(&write.topic).is_none()
 }
 
 fn as_publication(topic: &str, message: Message) -> Publication {

@@ -89,6 +89,7 @@ impl RetainedQueue {
 #[cfg(test)]
 mod tests {
     use covey_codec::QoS;
+    use covey_core::retained::Refusal;
     use covey_types::{NodeEpoch, NodeId};
 
     use super::*;
@@ -97,8 +98,18 @@ mod tests {
         let mut queue = RetainedQueue::default();
         for (number, (topic, publisher, bytes)) in (1..).zip(writes) {
             let (node, epoch, qos, body) = (NodeId::new(1), NodeEpoch::FIRST, QoS::AtLeastOnce, vec![0; bytes].into());
-            let write =
-                Write { node, epoch, number, topic: topic.into(), qos, expiry: None, empty: false, once: None, body };
+            let write = Write {
+                node,
+                epoch,
+                number,
+                topic: topic.into(),
+                qos,
+                expiry: None,
+                empty: false,
+                once: None,
+                refusal: Refusal::Temporary,
+                body,
+            };
             queue.push(Job { write, publisher: publisher.map(Box::from), answer: oneshot::channel().0 });
         }
         let numbers = |batch: Vec<Job>| batch.iter().map(|job| job.write.number).collect();

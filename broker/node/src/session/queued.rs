@@ -2,7 +2,7 @@
 //! routed in the order in which they arrived.
 
 use covey_codec::{PacketId, QoS};
-use covey_core::retained;
+use covey_core::retained::{self, Refusal};
 use covey_core::shard::{Once, Operation, Outcome, Publication};
 use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Close;
@@ -36,8 +36,8 @@ struct Committed {
 type Commits = FuturesOrdered<BoxFuture<'static, Option<Committed>>>;
 
 impl NodeSession {
-    /// Routes the waiting publishes until there are none, the epoch ends, or the connection ends while they wait for
-    /// room, a lease or receipts.
+    /// Routes the waiting publishes until there are none, the epoch ends, the next one must not overtake a refused one, or the
+    /// connection ends while they wait for room, a lease or receipts.
     pub(super) async fn route_queued(self) {
         if self.route_while_leased().await.is_none() {
             // Nothing else tells of their loss: the client sends the others again.
@@ -90,8 +90,11 @@ impl NodeSession {
     /// Waits until the receivers have the session's former retained message of the topic, and until the retained group has room.
     ///
     /// Returns `false` if the connection breaks while receipts are missing. The client may have published a newer message
-    /// elsewhere by now, and its will is due.
+    /// elsewhere by now, and its will is due. Also returns `false` for a topic that is [refused](super::retaining::Retaining::refused).
     async fn until_storable(&self, topic: &str, commits: &mut Commits) -> Option<bool> {
+        if self.queue.lock().retaining.refused.contains(topic) {
+            return Some(false);
+        }
         // After the end it is stored at once, so that the publishes of the next connection follow it.
         while self.queue.lock().retaining.is_storing(topic) {
             tokio::select! {
@@ -201,50 +204,71 @@ impl NodeSession {
         let QueuedPublish { message, reservation, routed, .. } = publish;
         let mut publication = message::publication(&message, &self.local.client);
         let (session, is_empty) = (self.clone(), message.payload.is_empty());
-        let store =
-            move |publication: &Publication| session.context.retained.store(session.local.epoch, publication, is_empty);
-        let (local, observer) = (self.local.clone(), self.context.observer.clone());
-        let receive_maximum = self.context.config.mqtt.receive_maximum;
+        let refusal = if self.is_refusal_final() { Refusal::Final } else { Refusal::Temporary };
+        let store = move |session: &Self, publication: &Publication| {
+            session.context.retained.store(session.local.epoch, publication, is_empty, refusal)
+        };
         let retaining = message.retain.then(|| RetainingGuard::new(&self.queue, &message.topic));
         // With a packet id it is stored only after that turned out to be new.
-        let mut stored = (message.retain && reservation.is_none()).then(|| store(&publication));
+        let stored = (message.retain && reservation.is_none()).then(|| store(self, &publication));
+        // A durable session of MQTT 3.1.1 keeps the packet id of a refused QoS 2 publish, and sends the message again.
+        let is_retried = refusal == Refusal::Temporary && matches!(reservation, Some(Reservation::Requested(_)));
         Box::pin(async move {
-            let mut attempt = Attempt::First;
-            match reservation {
-                None | Some(Reservation::New) => {}
-                Some(Reservation::Repeated) => return Some(Committed { publish: Err(Routed::Repeated), routed }),
-                Some(Reservation::Requested(answer)) => match answer.await.ok()? {
-                    Outcome::Qos2Begun { number, floor, created_by } => {
-                        publication.once = Some(once(&local.client, created_by, number, floor, receive_maximum));
-                    }
-                    Outcome::Qos2Repeated { number, floor, created_by } => {
-                        publication.once = Some(once(&local.client, created_by, number, floor, receive_maximum));
-                        attempt = Attempt::Repeated;
-                    }
-                    Outcome::Known(false) => return Some(Committed { publish: Err(Routed::Refused), routed }),
-                    // The session is lost.
-                    _ => return None,
-                },
+            let mut attempt = session.until_reserved(reservation, &mut publication).await?;
+            if publication.retain && attempt.is_ok() {
+                let stored = stored.unwrap_or_else(|| store(&session, &publication)).await.ok()?;
+                attempt = session.on_stored(stored, &mut publication)?.and(attempt);
             }
-            if message.retain {
-                let stored = stored.take().unwrap_or_else(|| store(&publication));
-                match stored.await.ok()? {
-                    (_, retained::Outcome::Full) => {
-                        if message.qos == QoS::AtMostOnce {
-                            observer.dropped_no_room();
-                        }
-                        return Some(Committed { publish: Err(Routed::Refused), routed });
-                    }
-                    // Nothing was stored, and the node takes a new epoch or its numbers are broken.
-                    (_, retained::Outcome::Stale | retained::Outcome::Gap { .. }) => {
-                        local.close(Close::Failed);
-                        return None;
-                    }
-                    (index, _) => publication.retained_index = Some(index),
-                }
+            if publication.retain && is_retried && matches!(attempt, Err(Routed::Refused)) {
+                session.queue.lock().retaining.refused.insert(publication.topic.clone());
             }
-            Some(Committed { publish: Ok((publication, attempt, retaining)), routed })
+            Some(Committed { publish: attempt.map(|attempt| (publication, attempt, retaining)), routed })
         })
+    }
+
+    /// Waits for the packet id of a QoS 2 publish, and gives the publication its key. Returns `None` if the session is lost.
+    async fn until_reserved(
+        &self,
+        reservation: Option<Reservation>,
+        publication: &mut Publication,
+    ) -> Option<Result<Attempt, Routed>> {
+        let answer = match reservation {
+            None | Some(Reservation::New) => return Some(Ok(Attempt::First)),
+            Some(Reservation::Repeated) => return Some(Err(Routed::Repeated)),
+            Some(Reservation::Requested(answer)) => answer.await.ok()?,
+        };
+        let (attempt, number, floor, created_by) = match answer {
+            Outcome::Qos2Begun { number, floor, created_by } => (Attempt::First, number, floor, created_by),
+            Outcome::Qos2Repeated { number, floor, created_by } => (Attempt::Repeated, number, floor, created_by),
+            Outcome::Known(false) => return Some(Err(Routed::Refused)),
+            _ => return None,
+        };
+        let receive_maximum = self.context.config.mqtt.receive_maximum;
+        publication.once = Some(once(&self.local.client, created_by, number, floor, receive_maximum));
+        Some(Ok(attempt))
+    }
+
+    /// Gives a retained publication the log index of its write. Returns `None` if the connection is closed for the outcome.
+    fn on_stored(&self, stored: (u64, retained::Outcome), publication: &mut Publication) -> Option<Result<(), Routed>> {
+        match stored {
+            (_, retained::Outcome::Full) => {
+                if publication.qos == QoS::AtMostOnce {
+                    self.context.observer.dropped_no_room();
+                }
+                Some(Err(Routed::Refused))
+            }
+            // Nothing was stored, and the node takes a new epoch or its numbers are broken.
+            (_, retained::Outcome::Stale | retained::Outcome::Gap { .. }) => {
+                self.local.close(Close::Failed);
+                None
+            }
+            // The client has completed this publish on another connection, perhaps with a refusal.
+            (_, retained::Outcome::Repeated { index: 0 }) => Some(Err(Routed::Repeated)),
+            (index, _) => {
+                publication.retained_index = Some(index);
+                Some(Ok(()))
+            }
+        }
     }
 
     /// Reserves the packet id of a QoS 2 publish, in the shard for a durable session. It is called when the publish arrives,

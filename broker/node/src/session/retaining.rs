@@ -4,7 +4,7 @@
 //! with that topic. A new subscription could otherwise read the newer message and then get the older one
 //! (docs/adr/0034-retained-order.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_mqtt::session::Published;
@@ -22,6 +22,9 @@ pub(super) type Receipts = Shared<BoxFuture<'static, Option<Published>>>;
 pub(super) struct Retaining {
     /// By topic: the number of the publish, and its receipts once it is routed.
     topics: BTreeMap<Arc<str>, (u64, Option<Receipts>)>,
+    /// Topics of refused QoS 2 publishes that the client will send again, on its next connection. Such a retry would replace a later
+    /// publish, whose own retry is not stored again. The first refusal that is answered ends this connection.
+    pub(super) refused: BTreeSet<Box<str>>,
     /// Number of the last publish.
     last: u64,
     /// Set at the end of the connection: `true` after a normal DISCONNECT.

@@ -18,6 +18,7 @@ mod partitions;
 mod redelivery;
 mod resize;
 mod retained;
+mod retained_limit;
 mod retained_order;
 mod routes;
 mod sessions;

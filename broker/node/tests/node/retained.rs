@@ -244,33 +244,6 @@ async fn a_will_is_retained_only_if_it_asks_for_it_3_1_2_14() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_lower_limit_keeps_the_same_retained_messages() {
-    let mut cluster = TestCluster::configured(3, |config| config.cluster.shards = 1).await;
-    cluster.stop(2).await;
-    cluster.reconfigure(|config| config.mqtt.max_retained_bytes = 1);
-    cluster.start(2).await;
-    cluster.form().await;
-    let state = Message { retain: true, ..message("state", "on") };
-    assert_eq!(Client::new("device", &[0]).publish(&cluster, state, 1).await, Published::NoMatchingSubscribers);
-    until("every node has the message", || (0..3).all(|ordinal| cluster.node(ordinal).retained_size().0 == 1)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn above_a_lowered_limit_a_retained_message_can_be_replaced_by_one_that_is_no_larger() {
-    let mut cluster = TestCluster::formed(1).await;
-    let state = |payload| Message { retain: true, ..message("state", payload) };
-    cluster.connect(0, "device", 0).await.session.publish(state("online"), None).await;
-    cluster.stop(0).await;
-    cluster.reconfigure(|config| config.mqtt.max_retained_bytes = 1);
-    cluster.start(0).await;
-    let device = cluster.admitted(0, "device").await.session;
-    assert_eq!(device.publish(state("closed"), None).await, Published::NoMatchingSubscribers);
-    assert_ne!(device.publish(state("larger than before"), None).await, Published::NoMatchingSubscribers);
-    device.publish(Message { qos: QoS::AtMostOnce, ..state("larger than before") }, None).await;
-    assert_eq!(cluster.counts.no_room.load(Ordering::Relaxed), 1, "only the publisher of QoS 0 learns nothing");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_qos_2_publish_does_not_replace_a_newer_retained_message() {
     let cluster = TestCluster::formed(3).await;
     until("the versions are known", || (0..3).all(|ordinal| cluster.node(ordinal).is_format_level_current())).await;

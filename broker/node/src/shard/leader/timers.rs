@@ -127,6 +127,7 @@ impl Leader {
             FormatLevel::BOUNDED_FILTERS,
             FormatLevel::REPEATED_QOS2,
             FormatLevel::FINAL_REFUSALS,
+            FormatLevel::FINAL_RETAINED_REFUSALS,
         ] {
             if term.format_level < level && self.format_level.is_at_least(level) {
                 term.format_level = level;
