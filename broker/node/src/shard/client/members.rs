@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::ShareId;
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
@@ -90,8 +91,10 @@ impl Members {
             let charge = self.window.charge(window::member_size(&share, &client));
             link.send_charged(ToShard::CloseMember { share, client, owner }, Some(charge));
         }
+        clients.shrink_if_sparse();
         if clients.is_empty() {
             self.shares.remove(share);
+            self.shares.shrink_if_sparse();
         }
     }
 

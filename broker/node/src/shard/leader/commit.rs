@@ -28,6 +28,9 @@ impl Leader {
                     if let Some(share) = joined {
                         term.shares.on_join(&share, &client, &self.replica.state.lock());
                     }
+                    if matches!(outcome, Outcome::Unsubscribed(_)) {
+                        term.readings.unsubscribes.on_applied(owner);
+                    }
                     let awaited = awaited(term, &client, owner, &filters, &outcome);
                     let retained = (client, awaited);
                     term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
@@ -54,17 +57,15 @@ impl Leader {
 
     /// Publishes changed routes and releases what waited for confirmed ones.
     pub(super) fn advance(&self, term: &mut Term) {
-        let ready = {
-            let state = self.replica.state.lock();
-            term.routes.publish(&state);
-            term.routes.ready(&state)
-        };
-        for waiting in ready {
+        // One lock for all: a subscription that is applied in between has no confirmed route, and its reading must not begin.
+        let state = self.replica.state.lock();
+        term.routes.publish(&state);
+        for waiting in term.routes.ready(&state) {
             if let Some((link, id, outcome)) = waiting.answer {
                 send(term, link, FromShard::Answer { id, outcome });
             }
             let (client, filters) = waiting.retained;
-            self.begin_readings(term, &client, waiting.owner, filters);
+            self.begin_readings(term, &state, &client, waiting.owner, filters);
         }
     }
 

@@ -30,7 +30,10 @@ impl Leader {
             ToShard::Open(held) => self.open(term, link, held),
             ToShard::Call { id, operation: Operation::Claim(claim) } => self.on_claim(term, link, id, claim),
             ToShard::Call { id, operation: Operation::End(end) } => self.on_end(term, link, id, end),
-            ToShard::Call { id, operation } => on_call(term, link, id, operation),
+            ToShard::Call { id, operation } => {
+                self.update_readings(term, id, &operation);
+                on_call(term, link, id, operation);
+            }
             ToShard::Enqueue(enqueue) => on_enqueue(term, link, enqueue),
             ToShard::Publish(enqueue) => {
                 let Publication { ref topic, ref publisher, retain, retained_index, expiry, ref body, .. } =
@@ -50,6 +53,26 @@ impl Leader {
             ToShard::CloseMember { share, client, owner } => {
                 term.shares.close(&share, &client, owner, &self.replica.state.lock());
             }
+        }
+    }
+
+    /// Begins the readings of retained messages again, or ends them, before a SUBSCRIBE or an UNSUBSCRIBE is in the log.
+    fn update_readings(&self, term: &mut Term, id: u64, operation: &Operation) {
+        match operation {
+            Operation::Subscribe { client, owner, subscriptions } => {
+                let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
+                for wanted in always.filter(|wanted| !is_shared(&wanted.filter)) {
+                    term.readings.ask(client, *owner, &wanted.filter, id);
+                }
+            }
+            Operation::Unsubscribe { client, owner, filters } => {
+                // Only the end of the connection removes the note, so none must follow it.
+                if self.replica.state.lock().session_of(client).is_some_and(|(_, session)| session.is_held_by(*owner)) {
+                    term.readings.unsubscribes.on_queued(*owner, filters);
+                }
+                term.readings.end(client, *owner, filters);
+            }
+            _ => {}
         }
     }
 
@@ -147,19 +170,6 @@ fn attach(term: &mut Term, link: LinkId, node: NodeId, epoch: NodeEpoch) -> bool
 
 /// Queues an operation for the log, with the receiver of its outcome.
 fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
-    match &operation {
-        Operation::Subscribe { client, owner, subscriptions } => {
-            let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
-            for wanted in always.filter(|wanted| !is_shared(&wanted.filter)) {
-                term.readings.ask(client, *owner, &wanted.filter, id);
-            }
-        }
-        Operation::Unsubscribe { client, owner, filters } => {
-            term.readings.have_unsubscribed.insert(*owner);
-            term.readings.end(client, *owner, filters);
-        }
-        _ => {}
-    }
     let waiter = match &operation {
         Operation::Subscribe { client, owner, subscriptions } => Waiter::Subscribe {
             link,

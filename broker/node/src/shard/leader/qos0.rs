@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::mem::take;
 use std::time::Duration;
 
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Publication, Qos0Receivers, Session, SessionId};
 use covey_mqtt::budget::{Budget, Charge};
 use covey_types::{InboxSeq, OwnerEpoch};
@@ -61,8 +62,9 @@ pub(super) struct HeldCopies {
     window: Budget,
 }
 
-/// The held messages of one connection.
+/// The held messages of one session.
 struct Held {
+    /// Owner epoch of the connection for which the last one was held.
     owner: OwnerEpoch,
     /// Oldest first.
     copies: VecDeque<HeldCopy>,
@@ -114,6 +116,7 @@ impl HeldCopies {
         }
         if self.newest_retained.get(&id).is_some_and(|(known, _)| *known <= owner) {
             self.newest_retained.remove(&id);
+            self.newest_retained.shrink_if_sparse();
         }
     }
 
@@ -125,6 +128,8 @@ impl HeldCopies {
     fn hold(&mut self, id: SessionId, receiver: Receiver, message: &Qos0<'_>, behind: Option<InboxSeq>) {
         let new = || Held { owner: receiver.owner, copies: VecDeque::new(), window: Budget::new(MAX_HELD_BYTES) };
         let held = self.sessions.entry(id).or_insert_with(new);
+        // The end of the former connection may not be handled yet.
+        held.owner = receiver.owner;
         let &Qos0 { topic, retain, retained_index, expiry, body, .. } = message;
         let names = topic.len() + receiver.client.len() + size_of_val(receiver.identifiers.as_slice());
         let bytes = size_of::<HeldCopy>() + names + body.len();
@@ -287,16 +292,32 @@ fn end_of_retained(term: &mut Term, id: SessionId, session: &Session) -> Option<
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_queue_that_was_long_keeps_no_memory_for_that() {
-        let (mut held, id, owner) = (HeldCopies::new(), 1, OwnerEpoch::FIRST);
-        let (session, client, identifiers) = (Some(id), "c".into(), Vec::new());
+    /// Holds a message for a connection of session 1.
+    fn hold(held: &mut HeldCopies, owner: OwnerEpoch) {
+        let (session, client, identifiers) = (Some(1), "c".into(), Vec::new());
         let receiver = Receiver { link: 1, session, client, owner, retain_as_published: false, identifiers };
         let (receivers, body) = (Qos0Receivers::SubscribedAtQos0, &[]);
         let message =
             Qos0 { topic: "t", publisher: None, retain: false, retained_index: None, receivers, expiry: None, body };
-        (0..4000).for_each(|_| held.hold(id, receiver.clone(), &message, None));
-        let queue = held.sessions.get_mut(&id).unwrap();
+        held.hold(1, receiver, &message, None);
+    }
+
+    #[test]
+    fn the_late_end_of_a_connection_drops_no_message_of_the_next_one() {
+        let (mut held, former) = (HeldCopies::new(), OwnerEpoch::FIRST);
+        hold(&mut held, former);
+        hold(&mut held, former.next());
+        held.close(1, former);
+        assert!(!held.is_empty());
+        held.close(1, former.next());
+        assert!(held.is_empty());
+    }
+
+    #[test]
+    fn a_queue_that_was_long_keeps_no_memory_for_that() {
+        let mut held = HeldCopies::new();
+        (0..4000).for_each(|_| hold(&mut held, OwnerEpoch::FIRST));
+        let queue = held.sessions.get_mut(&1).unwrap();
         assert_eq!(queue.take_oldest(3999).len(), 3999);
         assert!((1..=4).contains(&queue.copies.capacity()), "{}", queue.copies.capacity());
     }

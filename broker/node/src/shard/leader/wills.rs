@@ -206,6 +206,7 @@ impl Wills {
         let answers = topic.held.drain(..ready).map(|held| held.answer).collect();
         if topic.unrouted.is_empty() && topic.held.is_empty() {
             self.topics.remove(&key);
+            self.topics.shrink_if_sparse();
         }
         answers
     }

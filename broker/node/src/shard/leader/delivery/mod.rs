@@ -280,7 +280,8 @@ impl Deliveries {
         let (Some(outgoing), Some(session)) = (self.sessions.get_mut(&id), state.session(id)) else {
             return Vec::new();
         };
-        if session.profile.owner != outgoing.owner {
+        // The effect that closes it may still be on its way. What is queued after the end never counts as sent.
+        if !session.is_held_by(outgoing.owner) {
             return Vec::new();
         }
         // Only messages that have expired make it this long.

@@ -320,3 +320,14 @@ fn the_acknowledgements_of_a_backlog_are_committed_in_parts() {
     let range = |(low, high)| (InboxSeq::new(low), InboxSeq::new(high));
     assert_eq!(parts, [(0, 4095), (4096, 8191), (8192, 9999)].map(range));
 }
+
+/// The leader can look at an inbox before it has handled the effects of all applied entries.
+#[test]
+fn nothing_is_sent_to_a_connection_whose_end_is_applied() {
+    let mut world = World::new(10);
+    world.apply(Operation::NodeDown { node: NodeId::new(1), epoch: NodeEpoch::FIRST });
+    // The body of a message for an offline session is not kept in memory.
+    world.publish(1, None);
+    let sent = items(world.deliveries.pump(1, &world.state, &LargeRows));
+    assert_eq!(flags(&sent), [], "the next connection would get it without DUP");
+}

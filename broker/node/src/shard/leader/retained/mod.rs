@@ -14,15 +14,19 @@
 //! A session has at most [`MAX_BEGUN`] readings; its other filters wait for those. The slices of all sessions share one window.
 //! While the memory of all queues is short, a session gets no more than its client takes: [`Reader::allowance`].
 
+mod unsubscribes;
+
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{GUARANTEED, Operation, Outcome, Publication, QueueLimits, Session, SessionId, ShardState};
 use covey_types::{InboxSeq, OwnerEpoch};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::unsubscribes::Unsubscribes;
 use super::batch::Waiter;
 use super::delivery::Deliveries;
 use super::{Leader, Term};
@@ -75,9 +79,8 @@ pub(super) struct Size {
 pub(super) struct Readings {
     /// Connections that await retained messages, by client id.
     readers: HashMap<Box<str>, Reader>,
-    /// Connections that have sent an UNSUBSCRIBE in this term. It may not be applied yet, and a later subscription of the filter
-    /// must not inherit the position of the former one.
-    pub(super) have_unsubscribed: HashSet<OwnerEpoch>,
+    /// UNSUBSCRIBEs of this term.
+    pub(super) unsubscribes: Unsubscribes,
     /// Slices that are being read; `None` for a reading that has ended.
     reads: FuturesUnordered<BoxFuture<'static, Option<Slice>>>,
     /// Messages in the slices of all sessions that are proposed and have no outcome yet.
@@ -295,6 +298,7 @@ impl Readings {
         }
         if reader.wanted.is_empty() && reader.proposed == Size::default() {
             self.readers.remove(client);
+            self.readers.shrink_if_sparse();
         }
     }
 
@@ -308,26 +312,35 @@ impl Readings {
 
     /// Ends all readings of a connection that has lost its session.
     pub(super) fn close(&mut self, client: &str, owner: OwnerEpoch) {
-        self.have_unsubscribed.remove(&owner);
+        self.unsubscribes.close(owner);
         if self.readers.get(client).is_some_and(|reader| reader.owner <= owner) {
             self.readers.remove(client);
+            self.readers.shrink_if_sparse();
         }
     }
 }
 
 impl Leader {
     /// Queues readings for subscriptions whose routes are confirmed, unless the connection has lost the session, and begins the first ones.
-    pub(super) fn begin_readings(&self, term: &mut Term, client: &str, owner: OwnerEpoch, filters: Vec<Box<str>>) {
+    pub(super) fn begin_readings(
+        &self,
+        term: &mut Term,
+        state: &ShardState,
+        client: &str,
+        owner: OwnerEpoch,
+        filters: Vec<Box<str>>,
+    ) {
         if filters.is_empty() {
             return;
         }
-        let state = self.replica.state.lock();
         let Some((_, session)) = state.session_of(client).filter(|(_, session)| session.is_held_by(owner)) else {
             return;
         };
         for filter in filters.into_iter().filter(|filter| session.profile.subscriptions.contains_key(filter)) {
-            let Some(reader) = term.readings.reader(client, owner) else { return };
-            reader.queue(filter);
+            if !term.readings.unsubscribes.is_pending(owner, &filter) {
+                let Some(reader) = term.readings.reader(client, owner) else { return };
+                reader.queue(filter);
+            }
         }
         self.begin_queued(term, session);
     }
@@ -347,7 +360,7 @@ impl Leader {
             let pace = Some(term.readings.pace.clone());
             let mut reading = Reading::new(parsed, options.no_local.then(|| client.clone()), pace);
             // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
-            let wants_all = is_asked || term.readings.have_unsubscribed.contains(&profile.owner);
+            let wants_all = is_asked || term.readings.unsubscribes.has_any(profile.owner);
             if let Some(last) = session.last_retained(&filter).filter(|_| !wants_all) {
                 reading = reading.behind(last);
             }
@@ -377,7 +390,7 @@ impl Leader {
         let fitting = |(id, session)| {
             (id, reader.fitting(session, &messages, reader.allowance(supply, id, session, &term.deliveries)))
         };
-        let found = state.session_of(&rest.client).map(fitting);
+        let found = state.session_of(&rest.client).filter(|(_, session)| session.is_held_by(rest.owner)).map(fitting);
         drop(state);
         let Some((id, size)) = found else { return };
         let mut last = false;

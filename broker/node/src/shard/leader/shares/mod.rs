@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Inbox, Options, ShardState, Share, ShareId, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 use tokio::time::Instant;
@@ -194,9 +195,11 @@ impl Shares {
         let Some(clients) = self.opened.get_mut(share) else { return };
         if clients.get(client).is_some_and(|opened| opened.owner == owner) {
             clients.remove(client);
+            clients.shrink_if_sparse();
         }
         if clients.is_empty() {
             self.opened.remove(share);
+            self.opened.shrink_if_sparse();
         }
     }
 
@@ -283,6 +286,7 @@ impl Shares {
         for id in lower.split_off(&self.first).into_iter().chain(lower) {
             let Some(share) = state.share(id) else {
                 self.handouts.remove(&id);
+                self.handouts.shrink_if_sparse();
                 continue;
             };
             let handout = self.handouts.get_mut(&id).filter(|handout| handout.awaits < Reports::OfAll);
