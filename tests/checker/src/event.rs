@@ -74,8 +74,10 @@ pub enum Event {
     Acknowledged { message: MessageId },
     /// Messages of this topic may be refused from now on.
     MayOverflow { topic: String },
-    /// PUBACK or PUBREC with reason 0x97: the queues of all receivers were full.
+    /// PUBACK or PUBREC with reason 0x97: the queues of all receivers were full, or the retained messages at their limit.
     Refused { message: MessageId },
+    /// SUBSCRIBEs may be refused from now on. A refusal is recorded as an UNSUBSCRIBE with its answer.
+    MayRefuseFilters,
     /// SUBSCRIBE or UNSUBSCRIBE. A session has one request at a time.
     Requested { session: SessionId, filter: String, subscribe: bool },
     /// SUBACK or UNSUBACK.

@@ -281,6 +281,8 @@ fn each_clean_start_ends_at_most_one_session() {
     });
     violates(&[], &[&first, &restarted(1, true)]);
     violates(&[], &[&first[..2], &second]);
+    let refused = [Event::Requested { session: SESSION, filter: TOPIC.into(), subscribe: false }];
+    violates(&[], &[&first[..2], &refused, &first[2..], &second]);
     violates(&[], &[&unanswered, &first, &second]);
     violates(&["clean_start"], &[&first, &second]);
     violates(&["clean_start"], &[&first, &unanswered, &second, &restarted(2, false)]);
@@ -318,6 +320,24 @@ fn only_a_repeated_message_of_a_topic_that_may_overflow_arrives_after_a_later_on
     violates(&[], &[&overflow, &sent, &again, &got(2, 1), &got(1, 2)]);
     violates(&["order"], &[&sent, &again, &got(2, 1), &got(1, 2)]);
     violates(&["order"], &[&overflow, &sent, &got(2, 1), &got(1, 2)]);
+}
+
+#[test]
+fn only_a_repeated_message_of_a_topic_that_may_overflow_replaces_a_later_one() {
+    let (overflow, again) = ([Event::MayOverflow { topic: TOPIC.into() }], repeated(1, QoS::ExactlyOnce));
+    let stored = [acknowledged(1, true), acknowledged(2, true)].concat();
+    let read = [&subscribed(SESSION, TOPIC)[..], &delivered(Received { retain: true, ..received(1, 1) })].concat();
+    violates(&[], &[&overflow, &stored, &again, &read]);
+    violates(&["retained"], &[&stored, &again, &read]);
+    violates(&["retained"], &[&overflow, &stored, &read]);
+}
+
+#[test]
+fn a_subscribe_before_a_committed_disconnect_may_be_refused_at_a_limit() {
+    let (first, request) = (connected(false, false, None), &subscribed(SESSION, TOPIC)[..1]);
+    let (end, without) = (disconnected(&[]), connected(false, true, Some(&[])));
+    violates(&["session_kept"], &[&first, request, &end, &without]);
+    violates(&[], &[&[Event::MayRefuseFilters], &first, request, &end, &without]);
 }
 
 fn time(seconds: u64) -> [Event; 1] {

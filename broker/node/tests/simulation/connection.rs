@@ -62,8 +62,12 @@ pub(crate) enum FromNode {
     Confirmed(String),
     /// SUBACK for the [`ballast`].
     BallastGranted,
-    /// SUBACK with an error.
-    Refused,
+    /// The same with reason 0x97 for some of its filters.
+    BallastRefused,
+    /// SUBACK with reason 0x97.
+    Refused(String),
+    /// SUBACK with another error.
+    Failed,
     Publish(Received),
     Pubrel(u16),
     /// The close after DISCONNECT, if the node has held its lease until the end of the connection was complete.
@@ -251,8 +255,12 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
             session.publish(*message, id).map(answer).boxed()
         }
         ToNode::Pubrel(packet) => session.release(id(packet)).map(move |_| FromNode::Pubcomp(packet)).boxed(),
-        ToNode::Subscribe(filter, qos) => subscribe(session, [filter.clone()], qos, FromNode::Confirmed(filter)),
-        ToNode::SubscribeBallast => subscribe(session, ballast::filters(), QoS::AtLeastOnce, FromNode::BallastGranted),
+        ToNode::Subscribe(filter, qos) => {
+            subscribe(session, [filter.clone()], qos, FromNode::Confirmed(filter.clone()), FromNode::Refused(filter))
+        }
+        ToNode::SubscribeBallast => {
+            subscribe(session, ballast::filters(), QoS::AtLeastOnce, FromNode::BallastGranted, FromNode::BallastRefused)
+        }
         ToNode::SubscribeNoLocal(filter) => {
             drop(session.subscribe(vec![Subscription { no_local: true, ..subscription(filter, QoS::AtLeastOnce) }]));
             return None;
@@ -269,21 +277,29 @@ fn handle(session: &NodeSession, packet: ToNode) -> Option<BoxFuture<'static, Fr
     })
 }
 
-/// Subscribes to filters. The answer is `granted` unless one of them is refused.
+/// Subscribes to filters. The answer is `granted` if all of them are, and `refused` if a limit is the only reason against that.
 fn subscribe(
     session: &NodeSession,
     filters: impl IntoIterator<Item = String>,
     qos: QoS,
     granted: FromNode,
+    refused: FromNode,
 ) -> BoxFuture<'static, FromNode> {
     let wanted = filters.into_iter().map(|filter| subscription(&filter, qos));
-    let is_granted = |code| matches!(code, ReasonCode::Success | ReasonCode::GrantedQos1 | ReasonCode::GrantedQos2);
-    let suback =
-        move |codes: Vec<ReasonCode>| if codes.into_iter().all(is_granted) { granted } else { FromNode::Refused };
+    let suback = move |mut codes: Vec<ReasonCode>| {
+        codes.retain(|code| code.is_error());
+        if codes.is_empty() {
+            granted
+        } else if codes.iter().all(|code| *code == ReasonCode::QuotaExceeded) {
+            refused
+        } else {
+            FromNode::Failed
+        }
+    };
     session.subscribe(wanted.collect()).map(suback).boxed()
 }
 
-fn subscription(filter: &str, qos: QoS) -> Subscription {
+pub(crate) fn subscription(filter: &str, qos: QoS) -> Subscription {
     let (no_local, retain_as_published, retain_handling, identifier) = Default::default();
     Subscription { filter: text(filter), qos, no_local, retain_as_published, retain_handling, identifier }
 }

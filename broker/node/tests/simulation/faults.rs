@@ -17,7 +17,7 @@ use crate::operator::{LEFT, Operator};
 use crate::plan::{Plan, Subject};
 use crate::scheduler::now;
 use crate::world::World;
-use crate::{ballast, full_queues, recovery, timers};
+use crate::{ballast, departure, full_queues, recovery, retained_limit, subscription_limit, timers};
 
 /// Name of the count of faults that cut links.
 pub(crate) const PARTITIONS: &str = "partitions";
@@ -71,17 +71,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
     let plan = Plan::of(seed, &mut rng);
     tracing::info!(plan.nodes, ?plan.write_time, ?plan.link_delay, ?plan.pace, plan.burst, ?plan.kinds);
     let mut world = World::new(&plan, root);
-    if let Some(schedule) = plan.schedule {
-        schedule(&mut world);
-    }
-    if plan.has_ballast {
-        ballast::begin(&mut world);
-    }
-    match plan.subject {
-        Some(Subject::FullQueues) => full_queues::begin(&mut world),
-        Some(Subject::Timers) => timers::begin(&mut world),
-        Some(Subject::Recovery) | None => {}
-    }
+    prepare(&mut world, &plan);
     world.pace = plan.pace;
     let mut healed = now();
     if let Some(scaling) = plan.scaling {
@@ -103,8 +93,10 @@ pub(crate) fn run(seed: u64, root: &Path) {
     if plan.has_ballast {
         ballast::end(&mut world);
     }
-    if plan.subject == Some(Subject::FullQueues) {
-        full_queues::demand_capacity(&mut world);
+    match plan.subject {
+        Some(Subject::FullQueues) => full_queues::demand_capacity(&mut world),
+        Some(Subject::SubscriptionLimit) => subscription_limit::end(&mut world),
+        _ => {}
     }
     world.finish();
     if plan.subject == Some(Subject::Recovery) {
@@ -114,6 +106,29 @@ pub(crate) fn run(seed: u64, root: &Path) {
         healed = strike(&mut world, *plan.kinds.choose(&mut rng).unwrap(), &mut rng);
         heal(&mut world, healed);
         world.finish();
+    }
+    if plan.departs {
+        departure::run(&mut world);
+    }
+}
+
+/// Runs the schedule of a plan, and adds its further work.
+fn prepare(world: &mut World, plan: &Plan) {
+    // The wills of a schedule can reach the limit.
+    if plan.subject == Some(Subject::RetainedLimit) {
+        retained_limit::begin(world);
+    }
+    if let Some(schedule) = plan.schedule {
+        schedule(world);
+    }
+    if plan.has_ballast {
+        ballast::begin(world);
+    }
+    match plan.subject {
+        Some(Subject::FullQueues) => full_queues::begin(world),
+        Some(Subject::Timers) => timers::begin(world),
+        Some(Subject::SubscriptionLimit) => subscription_limit::begin(world),
+        Some(Subject::RetainedLimit | Subject::Recovery) | None => {}
     }
 }
 

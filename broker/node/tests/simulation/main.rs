@@ -15,6 +15,7 @@
 mod ballast;
 mod client;
 mod connection;
+mod departure;
 #[expect(dead_code, reason = "the tests of the log use the rest")]
 #[path = "../../../log/src/segment/tests/sim.rs"]
 mod disk;
@@ -27,8 +28,11 @@ mod network;
 mod operator;
 mod plan;
 mod recovery;
+mod resubscribe;
+mod retained_limit;
 mod scheduler;
 mod schedules;
+mod subscription_limit;
 mod timers;
 mod world;
 
@@ -63,9 +67,15 @@ const EXPECTED: &[&str] = &[
     operator::JOINED,
     files::INTERRUPTED,
     schedules::REFUSALS,
+    schedules::RESENT_CLAIMS,
+    resubscribe::ROUNDS,
     ballast::GRANTED,
     recovery::RECOVERIES,
     full_queues::CLOSED,
+    retained_limit::REFUSED,
+    subscription_limit::REFUSED,
+    subscription_limit::REFUSED_SHARES,
+    departure::DEPARTURES,
     "refusals of repeated publishes",
     "delayed wills",
     "sessions resumed in time",

@@ -11,8 +11,8 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use crate::client::Pace;
 use crate::faults::Fault;
-use crate::schedules;
 use crate::world::World;
+use crate::{resubscribe, schedules};
 
 /// Faults that can come any number of times, in a cluster of any size.
 const KINDS: [Fault; 16] = [
@@ -54,6 +54,8 @@ pub(crate) struct Plan {
     /// Set if one client has sessions with thousands of filters.
     pub(crate) has_ballast: bool,
     pub(crate) subject: Option<Subject>,
+    /// Set if the seed ends with the [end of all sessions](crate::departure).
+    pub(crate) departs: bool,
     /// The first faults, in order.
     pub(crate) faults: Vec<Fault>,
     /// Further faults are drawn from these until the clients have completed enough operations.
@@ -69,6 +71,10 @@ pub(crate) enum Subject {
     FullQueues,
     /// Further clients have wills with a delay, and sessions and messages that expire.
     Timers,
+    /// The limit of retained messages is small, and they are often refused.
+    RetainedLimit,
+    /// The shards have no memory for further subscriptions.
+    SubscriptionLimit,
     /// The seed goes on with the loss of two disks and a recovery.
     Recovery,
 }
@@ -108,7 +114,19 @@ impl Plan {
             deletes_volumes: !loses_a_disk && !rolls_back,
             last_size: if seed % 40 == 13 { 5 } else { rng.random_range(3..=4) },
         });
-        let (nodes, schedule) = (if seed % 10 == 3 { 5 } else { 3 }, schedule_of(seed));
+        let nodes = if seed % 10 == 3 { 5 } else { 3 };
+        // These seeds have three nodes.
+        let has_ballast = seed % 20 == 10;
+        // These seeds are short.
+        let subject = match seed % 7 {
+            1 => Some(Subject::RetainedLimit),
+            2 if nodes == 3 => Some(Subject::Recovery),
+            4 => Some(Subject::FullQueues),
+            5 => Some(Subject::Timers),
+            6 if !has_ballast => Some(Subject::SubscriptionLimit),
+            _ => None,
+        };
+        let schedule = schedule_of(seed, subject);
         // The times in the schedules assume fast disks and links.
         let mut time =
             |millis: [u64; 3]| Duration::from_millis(if schedule.is_some() { millis[0] } else { pick(&millis, rng) });
@@ -119,15 +137,9 @@ impl Plan {
             pace: if is_long { Pace::CALM } else { Pace(rng.random_range(2..=6)) },
             burst: if is_long { 3 } else { pick(&[6, 16, 16], rng) },
             schedule,
-            // These seeds have three nodes.
-            has_ballast: seed % 20 == 10,
-            // These seeds are short.
-            subject: match seed % 7 {
-                2 if nodes == 3 => Some(Subject::Recovery),
-                4 => Some(Subject::FullQueues),
-                5 => Some(Subject::Timers),
-                _ => None,
-            },
+            has_ballast,
+            subject,
+            departs: seed % 11 == 4,
             faults,
             kinds,
             scaling,
@@ -143,7 +155,7 @@ fn rolls_a_disk_back(seed: u64) -> bool {
     seed % 16 == 1
 }
 
-fn schedule_of(seed: u64) -> Option<fn(&mut World)> {
+fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {
     Some(match seed % 40 {
         _ if rolls_a_disk_back(seed) => schedules::roll_a_disk_back,
         0 | 8 => schedules::refuse_an_entry,
@@ -151,6 +163,8 @@ fn schedule_of(seed: u64) -> Option<fn(&mut World)> {
         // These seeds have five nodes.
         3 => schedules::end_an_epoch_during_a_will,
         6 => schedules::unbalance_the_leaders,
+        12 if subject != Some(Subject::RetainedLimit) => resubscribe::run,
+        _ if subject == Some(Subject::SubscriptionLimit) && seed % 2 == 1 => schedules::resend_a_claim,
         _ => return None,
     })
 }

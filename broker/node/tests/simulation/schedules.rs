@@ -3,16 +3,21 @@
 use std::time::Duration;
 
 use covey_codec::QoS;
+use covey_mqtt::session::{Ended, Message, Session as _, Sessions as _};
 use covey_node::Node;
 use covey_types::GroupId;
 
-use crate::client::{Client, Role};
-use crate::history::count;
+use crate::client::{Client, Role, message};
+use crate::history::{count, counted};
 use crate::scheduler::now;
 use crate::world::World;
 
 /// Name of the count of shards with subscribers that have appended one entry during the stall, and none right after it.
 pub(crate) const REFUSALS: &str = "pipelines ended by a refusal";
+/// Name of the count of claims that were resent at the limit of wills.
+pub(crate) const RESENT_CLAIMS: &str = "resent claims with a large will";
+/// Bytes of a will that is larger than the limit of a shard for large wills, with [`BUDGET_BYTES`](crate::subscription_limit::BUDGET_BYTES).
+const WILL_BYTES: usize = 200 << 10;
 /// A topic whose messages have QoS 1 and are not retained, so that none waits for the one before it.
 const TOPIC: &str = "0/1";
 
@@ -54,6 +59,26 @@ pub(crate) fn refuse_an_entry(world: &mut World) {
         }
     }
     // The messages are owed only if they are acknowledged before an UNSUBSCRIBE.
+    world.calm_down();
+}
+
+/// Lets a node send a claim again while its first copy waits for the disks. The will of that copy has reached the limit of wills.
+pub(crate) fn resend_a_claim(world: &mut World) {
+    world.calm_down();
+    let will = Message { payload: vec![0; WILL_BYTES].into(), ..message(0, "unheard", QoS::AtLeastOnce, false) };
+    let client = Client::new(usize::MAX, Role::Leaver, QoS::AtLeastOnce);
+    let (group, request) = (GroupId::shard(client.shard()), client.request(Duration::ZERO, Some(will)));
+    let follower = world.nodes().position(|node| !node.leads(group)).unwrap();
+    let until = now() + Duration::from_millis(300);
+    world.machines.iter_mut().for_each(|machine| machine.stalled_until = until);
+    world.machines[follower].spawn(|(node, _)| async move {
+        let connected = node.sessions().connect(request).await.expect("the claim was refused for its own will");
+        connected.session.end(Ended { drop_will: true, expiry: None });
+        count(RESENT_CLAIMS);
+    });
+    world.run_for(Duration::from_millis(50));
+    world.network.break_streams(follower, 1.0);
+    world.run_until("the claim is answered", |_| counted(RESENT_CLAIMS) > 0);
     world.calm_down();
 }
 

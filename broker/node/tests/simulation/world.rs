@@ -12,13 +12,13 @@ use covey_node::Node;
 use covey_types::GroupId;
 
 use crate::client::{Client, PUBLISHERS, Pace, Role};
-use crate::full_queues;
 use crate::history::{Event, complete, count, record};
 use crate::machine::{Machine, Pod};
 use crate::network::Network;
 use crate::operator::Operator;
 use crate::plan::{Plan, Subject};
 use crate::scheduler::{now, tick};
+use crate::{full_queues, retained_limit, subscription_limit};
 
 /// Name of the count of new leaders.
 pub(crate) const ELECTIONS: &str = "elections";
@@ -49,8 +49,11 @@ impl World {
         let nodes = plan.nodes;
         let yaml = format!("cluster: {{name: simulation, uid: simulation, replicas: {nodes}, shards: {SHARDS}}}");
         let mut config = Config::parse(&yaml).unwrap();
-        if plan.subject == Some(Subject::FullQueues) {
-            config.sessions.max_queued_bytes = full_queues::QUEUE_BYTES as u64;
+        match plan.subject {
+            Some(Subject::FullQueues) => config.sessions.max_queued_bytes = full_queues::QUEUE_BYTES as u64,
+            Some(Subject::RetainedLimit) => config.mqtt.max_retained_bytes = retained_limit::LIMIT_BYTES,
+            Some(Subject::SubscriptionLimit) => config.mqtt.max_buffered_bytes = subscription_limit::BUDGET_BYTES,
+            Some(Subject::Timers | Subject::Recovery) | None => {}
         }
         let (config, network) = (Arc::new(config), Network::new(plan.link_delay));
         let machines = (0..nodes)
@@ -68,7 +71,11 @@ impl World {
         for (number, role) in roles.into_iter().enumerate() {
             world.clients.push(Client::new(number, role, [QoS::AtLeastOnce, QoS::ExactlyOnce][number % 2]));
         }
-        for role in [Role::Device, Role::Worker, Role::Worker, Role::TransientWorker] {
+        // After a refusal a device would read a will that is older than its last acknowledged message.
+        if plan.subject != Some(Subject::RetainedLimit) {
+            world.add_client(Role::Device, QoS::AtLeastOnce);
+        }
+        for role in [Role::Worker, Role::Worker, Role::TransientWorker] {
             world.add_client(role, QoS::AtLeastOnce);
         }
         for _ in 0..nodes {

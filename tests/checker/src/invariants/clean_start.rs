@@ -87,10 +87,12 @@ fn sessions_end_only_on_request(events: &[Event]) -> Verdict {
     let mut unanswered: BTreeMap<usize, u32> = BTreeMap::new();
     // A client cannot tell the loss of a session that had no subscription.
     let mut subscribed: BTreeSet<SessionId> = BTreeSet::new();
+    let mut is_subscribing: BTreeMap<SessionId, bool> = BTreeMap::new();
     for event in events {
         match event {
             Event::CleanStartUnanswered { client } => *unanswered.entry(*client).or_default() += 1,
-            Event::Confirmed { session } => {
+            Event::Requested { session, subscribe, .. } => drop(is_subscribing.insert(*session, *subscribe)),
+            Event::Confirmed { session } if is_subscribing.get(session) == Some(&true) => {
                 subscribed.insert(*session);
             }
             Event::Restarted { client, session, clean_start } => {

@@ -1,4 +1,4 @@
-//! A message that was refused for full queues reaches no receiver, so its publisher may send it again as a new one.
+//! A message that was refused for full queues, or at the limit of retained messages, reaches no receiver, so its publisher may send it again as a new one.
 //!
 //! A QoS 1 message that its publisher has repeated is excepted: the refusal is that of one PUBLISH, and another may have found room.
 

@@ -2,7 +2,7 @@
 //! or than a live copy before it. The subscription to [`EVERYTHING`] gets a copy of each topic; no other one is owed any.
 //!
 //! A QoS 1 message that its publisher has repeated may be stored twice, and so after a newer one. One that it has
-//! given up may be stored late.
+//! given up may be stored late, and so may a repeated one of a topic that may overflow: its first PUBLISH may have been refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,7 @@ use crate::{EVERYTHING, Event, MessageId, SessionId};
 
 pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
     let (mut topics, mut repeated, mut unread) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+    let mut overflowing = BTreeSet::new();
     let mut stored: BTreeMap<&String, MessageId> = BTreeMap::new();
     // Oldest message that a session may get as a retained copy. Copies for its first SUBSCRIBE may arrive after later ones.
     let mut oldest: BTreeMap<(&SessionId, &String), MessageId> = BTreeMap::new();
@@ -22,6 +23,10 @@ pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
                 topics.insert(message, topic);
             }
             Event::Repeated { message, qos: QoS::AtLeastOnce } | Event::GivenUp { message } => {
+                repeated.insert(message);
+            }
+            Event::MayOverflow { topic } => drop(overflowing.insert(topic)),
+            Event::Repeated { message, .. } if topics.get(message).is_some_and(|topic| overflowing.contains(topic)) => {
                 repeated.insert(message);
             }
             Event::Acknowledged { message } => stored.extend(topics.get(message).map(|topic| (*topic, *message))),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use covey_checker::FORMER_FILTER;
 use covey_codec::QoS;
 use covey_codec::topic::is_shared;
-use covey_mqtt::session::ConnectRequest;
+use covey_mqtt::session::{ConnectRequest, Message};
 use covey_node::Node;
 use tokio::sync::mpsc::error::TryRecvError;
 
@@ -60,7 +60,15 @@ impl Client {
             Role::Restarter => rand::random_ratio(1, 3),
             role => !role.is_durable(),
         };
-        let request = ConnectRequest {
+        // Only a claim through the same node is sure to follow the end of the former connection.
+        self.parting.take_if(|parting| parting.connection.node != node);
+        self.connection = Some(Connection::open(id, machines, node, self.request(expiry, will)));
+        self.renew_patience();
+    }
+
+    /// Returns its next CONNECT.
+    pub(crate) fn request(&self, expiry: Duration, will: Option<Message>) -> ConnectRequest {
+        ConnectRequest {
             client_id: text(&self.id()),
             assigned: false,
             principal: "someone".into(),
@@ -71,11 +79,7 @@ impl Client {
             will,
             will_delay: self.will_delay,
             access_revision: Some(1),
-        };
-        // Only a claim through the same node is sure to follow the end of the former connection.
-        self.parting.take_if(|parting| parting.connection.node != node);
-        self.connection = Some(Connection::open(id, machines, node, request));
-        self.renew_patience();
+        }
     }
 
     pub(super) fn on_connack(&mut self, present: bool, filters: Vec<String>) {
@@ -222,6 +226,15 @@ impl Client {
         if self.role == Role::Restarter {
             self.role = Role::Subscriber;
         }
+    }
+
+    /// Ends its connections, and then its session with a Clean Start.
+    pub(crate) fn depart(&mut self) {
+        for connection in self.abandoned.iter().chain(&self.connection) {
+            record(Event::Closed { connection: connection.id });
+        }
+        self.give_up();
+        self.role = Role::Leaver;
     }
 
     /// Takes the filters of a CONNACK as its own. It joins its shares again, as docs/recovery.md demands.

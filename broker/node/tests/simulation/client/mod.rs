@@ -17,6 +17,7 @@ use tokio::sync::mpsc::error::TryRecvError;
 
 use self::ends::Parting;
 pub(crate) use self::role::Role;
+pub(crate) use self::work::message;
 use crate::ballast::Ballast;
 use crate::connection::{Connection, FromNode, ToNode};
 use crate::history::{ConnectionId, Event, MessageId, Received, SessionId, record};

@@ -1,13 +1,13 @@
 //! How a client handles the packets of its node.
 
-use covey_codec::topic::split_shared;
+use covey_codec::topic::{is_shared, split_shared};
 use covey_codec::{ProtocolVersion, QoS};
 
-use super::{Client, OPERATIONS, Role};
+use super::{Client, Flight, OPERATIONS, Role};
 use crate::connection::{FromNode, ToNode};
 use crate::history::{Event, Received, count, record};
 use crate::scheduler::now;
-use crate::{ballast, full_queues};
+use crate::{ballast, full_queues, retained_limit, subscription_limit};
 
 impl Client {
     pub(super) fn on_packet(&mut self, packet: FromNode) {
@@ -40,7 +40,9 @@ impl Client {
                     self.subscribed = Some(split_shared(&filter).map_or(&*filter, |(_, topic)| topic).into());
                 }
             }
-            FromNode::Refused => self.leave(false),
+            FromNode::Refused(filter) => self.on_refused_filter(filter),
+            FromNode::Failed => self.leave(false),
+            FromNode::BallastRefused => assert_eq!(self.role, Role::Hoarder, "the ballast was refused"),
             FromNode::BallastGranted => count(ballast::GRANTED),
             FromNode::Publish(received) => self.on_publish(received),
             FromNode::Pubrel(packet) => {
@@ -57,8 +59,20 @@ impl Client {
             return self.leave(false);
         }
         let place = self.flights.iter().position(|flight| flight.packet == packet).unwrap();
-        count(full_queues::REFUSED);
-        record(Event::Refused { message: self.flights.remove(place).id });
+        let Flight { id, message, .. } = self.flights.remove(place);
+        count(if message.retain { retained_limit::REFUSED } else { full_queues::REFUSED });
+        record(Event::Refused { message: id });
+    }
+
+    /// Records the refusal of a SUBSCRIBE as an UNSUBSCRIBE with its answer.
+    fn on_refused_filter(&mut self, filter: String) {
+        count(if is_shared(&filter) { subscription_limit::REFUSED_SHARES } else { subscription_limit::REFUSED });
+        let session = self.session.unwrap();
+        if self.qos > QoS::AtMostOnce {
+            record(Event::Requested { session, filter, subscribe: false });
+            record(Event::Confirmed { session });
+        }
+        self.request = None;
     }
 
     fn on_publish(&mut self, received: Received) {

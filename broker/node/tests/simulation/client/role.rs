@@ -41,6 +41,10 @@ pub(crate) enum Role {
     Ticker,
     /// Subscribes to those, and often stays away for some seconds.
     Latecomer,
+    /// Takes all the [memory for subscriptions](crate::subscription_limit) that its shard has left.
+    Hoarder,
+    /// Has a transient session in place of that of its former role, and does nothing.
+    Leaver,
     /// Reads all retained messages at the end.
     Reader,
 }
@@ -56,6 +60,7 @@ impl Role {
                 | Self::TransientWatcher
                 | Self::Device
                 | Self::Sleeper
+                | Self::Leaver
                 | Self::Reader
         )
     }

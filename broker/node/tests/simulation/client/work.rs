@@ -68,7 +68,7 @@ impl Client {
             Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish("unheard".into(), false),
             Role::Loner if pace.once_in(50) => self.publish_reading(),
             Role::Restarter if may_request && self.filters.is_empty() => self.toggle(FIRST_FILTER.into()),
-            Role::Restarter if may_request && self.ballast == Ballast::Wanted => {
+            Role::Restarter | Role::Hoarder if may_request && self.ballast == Ballast::Wanted => {
                 self.ballast = Ballast::Requested;
                 self.send(ToNode::SubscribeBallast);
             }
@@ -151,7 +151,7 @@ pub(super) fn any_topic() -> String {
     format!("{}/{}", rand::random_range(0..PUBLISHERS), rand::random_range(0..TOPICS))
 }
 
-pub(super) fn message(id: MessageId, topic: &str, qos: QoS, retain: bool) -> Message {
+pub(crate) fn message(id: MessageId, topic: &str, qos: QoS, retain: bool) -> Message {
     Message {
         topic: text(topic),
         payload: id.to_string().into(),

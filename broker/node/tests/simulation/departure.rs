@@ -1,0 +1,56 @@
+//! The end of all sessions, after which the nodes must hold nothing for them.
+//!
+//! Charges are counted up and down. One that a fault has kept from being counted down stays until the process ends, or in the
+//! replicated state for good, and takes room from all later clients.
+
+use std::time::Duration;
+
+use covey_node::{DurableTotals, Durables, MemoryKind, MemoryUse, Node};
+
+use crate::client::Client;
+use crate::history::count;
+use crate::scheduler::now;
+use crate::world::World;
+
+/// Name of the count of seeds that have ended in this way.
+pub(crate) const DEPARTURES: &str = "ends of all sessions";
+/// Time in which the nodes have to release everything. A share asks once a minute if its members still have their sessions.
+const LIMIT: Duration = Duration::from_secs(70);
+
+const KINDS: [MemoryKind; 5] = [
+    MemoryKind::TransientSubscriptions,
+    MemoryKind::DurableSubscriptions,
+    MemoryKind::Queues,
+    MemoryKind::Wills,
+    MemoryKind::DurableSessions,
+];
+
+/// Replaces each session with a transient one, closes all connections, and demands that nothing remains. No history is judged.
+pub(crate) fn run(world: &mut World) {
+    world.clients.iter_mut().for_each(Client::depart);
+    world.calm_down();
+    world.clients.clear();
+    let end = now() + LIMIT;
+    loop {
+        world.run_for(Duration::from_secs(1));
+        let left: Vec<String> =
+            world.machines.iter().filter_map(|machine| machine.inspect(leftovers)).flatten().collect();
+        if left.is_empty() && world.is_whole() {
+            break;
+        }
+        assert!(now() < end, "released: {left:?} after the end of all sessions");
+    }
+    count(DEPARTURES);
+}
+
+/// Names all that a node still holds for clients.
+fn leftovers(node: &Node) -> Vec<String> {
+    let memory = KINDS.map(|kind| (format!("bytes of {kind:?}"), MemoryUse::read(node, kind).used));
+    let others = [("connected sessions", node.sessions_here()), ("buffered bytes", node.buffered_bytes())];
+    let amounts = memory.into_iter().chain(others.map(|(name, amount)| (name.into(), amount as u64)));
+    let mut left: Vec<_> =
+        amounts.filter(|(_, amount)| *amount > 0).map(|(name, amount)| format!("{amount} {name}")).collect();
+    let durables = DurableTotals::default().read(node);
+    left.extend((durables != Durables::default()).then(|| format!("{durables:?}")));
+    left
+}
