@@ -420,11 +420,11 @@ pub(super) async fn peek_open<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut In
     if !input.bytes.is_empty() {
         return Some(0);
     }
-    poll_fn(|cx| match input.poll_read(io, cx) {
-        Poll::Ready(read) => Poll::Ready(read.ok().filter(|count| *count > 0)),
-        Poll::Pending => Poll::Ready(Some(0)),
-    })
-    .await
+    match peek_read(io, input).await.ok()? {
+        Some(Progress::Read(count)) => Some(count),
+        Some(Progress::Ended | Progress::Written) => None,
+        None => Some(0),
+    }
 }
 
 /// Writes the remaining bytes, closes the writing side and reads until the peer closes, for at most [`LINGER`]. Closing
