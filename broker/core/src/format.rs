@@ -35,11 +35,16 @@ impl Samples {
 
     /// Compares all samples with the recorded lines.
     pub(crate) fn compare(&self, recorded: &str) {
+        self.compare_with_advice(recorded, "the format has changed; the lines that are not recorded are printed above");
+    }
+
+    /// Compares likewise, and fails with a text that tells the developer what to do.
+    pub(crate) fn compare_with_advice(&self, recorded: &str, advice: &str) {
         let recorded: Vec<&str> = recorded.lines().collect();
         for line in self.0.iter().filter(|line| !recorded.contains(&line.as_str())) {
             println!("{line}");
         }
-        assert_eq!(self.0, recorded, "the format has changed; the lines that are not recorded are printed above");
+        assert_eq!(self.0, recorded, "{advice}");
     }
 }
 

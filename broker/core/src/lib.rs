@@ -4,6 +4,8 @@
 //! `covey-raft` drive the state machines.
 
 pub mod access;
+#[cfg(test)]
+mod behaviour;
 pub mod capacity;
 pub mod dedup;
 #[cfg(test)]
