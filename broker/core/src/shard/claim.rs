@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use covey_types::{InboxSeq, OwnerEpoch};
+use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 
 use super::acknowledge::REPEATED_QOS2;
 use super::command::{Claim, Claimed, End, Outcome, Will};
@@ -40,9 +40,10 @@ impl ShardState {
         }
     }
 
-    /// Returns whether a claim is above the last one of its node that was applied. No other one opens a session or leaves a will.
-    pub fn is_new_claim(&self, claim: &Claim) -> bool {
-        self.last_claims.get(&claim.node).is_none_or(|last| (claim.epoch, claim.connection) > *last)
+    /// Returns the epoch and the connection of the last claim that was applied, by node. Only a claim above it opens a session or
+    /// leaves a will.
+    pub fn last_claims(&self) -> &BTreeMap<NodeId, (NodeEpoch, ConnectionId)> {
+        &self.last_claims
     }
 
     /// Records a claim as the last one of its node. Returns `false` if it is not above the last one.
@@ -50,9 +51,9 @@ impl ShardState {
         if self.format_level < ORDERED_CLAIMS {
             return true;
         }
-        let is_new = self.is_new_claim(claim);
+        let place = (claim.epoch, claim.connection);
+        let is_new = self.last_claims.get(&claim.node).is_none_or(|last| place > *last);
         if is_new {
-            let place = (claim.epoch, claim.connection);
             self.last_claims.insert(claim.node, place);
             rows.put(rows::key(b'c', &[claim.node.get()]), rows::encode(&place));
         }

@@ -83,13 +83,9 @@ async fn deep_filters_with_new_patterns_are_refused_at_their_limit_and_ordinary_
     }
 }
 
-/// Returns a node whose connections have a budget of 128 KiB.
+/// Returns a node with eight shards whose connections have a budget of 128 KiB.
 async fn small_node() -> TestCluster {
-    let mut cluster = TestCluster::configured(1, |config| config.mqtt.max_buffered_bytes = 128 << 10).await;
-    cluster.form().await;
-    cluster.all_serve().await;
-    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
-    cluster
+    single_node_with(|config| (config.cluster.shards, config.mqtt.max_buffered_bytes) = (8, 128 << 10)).await
 }
 
 /// Returns a small node with this number of retained messages below `state/`.

@@ -81,7 +81,7 @@ impl Leader {
         let (room, filter_bytes, due) = {
             let state = self.replica.state.lock();
             let session = state.session_of(&claim.client).map(|(_, session)| session);
-            let room = self.admit_claim(term, &state, &claim);
+            let room = self.admit_claim(term, &state, &claim, session.map(|session| &session.profile));
             let due = session.and_then(|session| due_operation(session, term.batch.time()));
             (room, session.map_or(0, Session::filter_bytes), due)
         };

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use covey_core::shard::{Claim, Operation, QueueLimits, ShardState, Will};
+use covey_core::shard::{Claim, Operation, Profile, QueueLimits, ShardState, Will};
 use covey_core::topic::PATTERN_LEVELS;
 use covey_types::{ConnectionId, GroupId, NodeEpoch, NodeId, ShardId};
 use tracing::warn;
@@ -130,7 +130,7 @@ pub(super) struct Limits {
     pub(super) held: Vec<ShardId>,
     /// Wills that are on their way into the log.
     pub(super) wills: WillBytes,
-    /// Epoch and connection of the last claim that this term has admitted, by node.
+    /// Epoch and connection of the last claim that this term has admitted or a former one has applied, by node.
     last_admitted: BTreeMap<NodeId, (NodeEpoch, ConnectionId)>,
     /// True while the warning that subscriptions are near their limit need not be repeated.
     has_warned_of_subscriptions: bool,
@@ -147,7 +147,7 @@ impl Limits {
             subscriptions: state.subscription_limit(),
             queues: state.queue_limits(),
             wills: WillBytes::default(),
-            last_admitted: BTreeMap::new(),
+            last_admitted: state.last_claims().clone(),
             has_warned_of_subscriptions: false,
             has_warned_of_queues: false,
             has_warned_of_patterns: false,
@@ -274,15 +274,20 @@ impl Leader {
     }
 
     /// Counts the will of a claim until [`WillBytes::settle`], and returns what it has counted. Returns `None` if there is no room for
-    /// the session or the will.
+    /// the session or the will. `former` is the session that the client id has now.
     ///
     /// A resent claim takes no room. Its first copy may have used up the last, and a refusal would not undo the takeover.
-    pub(super) fn admit_claim(&self, term: &mut Term, state: &ShardState, claim: &Claim) -> Option<WillBytes> {
+    pub(super) fn admit_claim(
+        &self,
+        term: &mut Term,
+        state: &ShardState,
+        claim: &Claim,
+        former: Option<&Profile>,
+    ) -> Option<WillBytes> {
         let place = (claim.epoch, claim.connection);
-        if !state.is_new_claim(claim) || term.limits.last_admitted.get(&claim.node).is_some_and(|last| place <= *last) {
+        if term.limits.last_admitted.get(&claim.node).is_some_and(|last| place <= *last) {
             return Some(WillBytes::default());
         }
-        let former = state.session_of(&claim.client).map(|(_, session)| &session.profile);
         let adds_session = claim.expiry > 0 && !former.is_some_and(|former| former.durable);
         if adds_session && !self.has_room_for_session(state, claim) {
             return None;

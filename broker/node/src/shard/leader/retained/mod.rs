@@ -297,8 +297,7 @@ impl Readings {
             reader.parked.remove(filter);
         }
         if reader.wanted.is_empty() && reader.proposed == Size::default() {
-            self.readers.remove(client);
-            self.readers.shrink_if_sparse();
+            self.remove(client);
         }
     }
 
@@ -314,9 +313,13 @@ impl Readings {
     pub(super) fn close(&mut self, client: &str, owner: OwnerEpoch) {
         self.unsubscribes.close(owner);
         if self.readers.get(client).is_some_and(|reader| reader.owner <= owner) {
-            self.readers.remove(client);
-            self.readers.shrink_if_sparse();
+            self.remove(client);
         }
+    }
+
+    fn remove(&mut self, client: &str) {
+        self.readers.remove(client);
+        self.readers.shrink_if_sparse();
     }
 }
 
