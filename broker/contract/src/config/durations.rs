@@ -1,5 +1,8 @@
 //! Durations as whole numbers in the configuration file, for `#[serde(with)]`.
 
+/// Larger numbers count as this one. Adding them to a point in time could panic.
+const MAX: u64 = u32::MAX as u64;
+
 pub(super) mod seconds {
     use std::time::Duration;
 
@@ -10,7 +13,7 @@ pub(super) mod seconds {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        u64::deserialize(deserializer).map(Duration::from_secs)
+        u64::deserialize(deserializer).map(|number| Duration::from_secs(number.min(super::MAX)))
     }
 }
 
@@ -24,6 +27,23 @@ pub(super) mod milliseconds {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        u64::deserialize(deserializer).map(Duration::from_millis)
+        u64::deserialize(deserializer).map(|number| Duration::from_millis(number.min(super::MAX)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::Config;
+
+    fn parse(text: &str) -> Result<Config, String> {
+        let cluster = "cluster: {name: prod, uid: u-1, replicas: 3}";
+        Config::parse(&format!("{cluster}\n{text}\n")).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn no_duration_makes_a_timer_panic() {
+        let config = parse(&format!("fence: {{closeClientsAfter: {}}}", u64::MAX)).unwrap();
+        assert_eq!(config.fence.close_clients_after.as_secs(), u64::from(u32::MAX));
+        assert!(parse("raft: {heartbeat: 0}").unwrap_err().contains("0 < 2 x heartbeat"));
     }
 }

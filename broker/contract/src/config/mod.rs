@@ -375,12 +375,13 @@ impl Config {
         if let Some(sql) = &self.authentication.sql {
             sql.check().map_err(Error::Invalid)?;
         }
-        if self.raft.heartbeat * 2 > self.raft.election_min || self.raft.election_min >= self.raft.election_max {
-            return Err(Error::Invalid("raft: 2 x heartbeat <= electionMin < electionMax must hold"));
+        let Raft { heartbeat, election_min, election_max, .. } = self.raft;
+        if heartbeat.is_zero() || heartbeat * 2 > election_min || election_min >= election_max {
+            return Err(Error::Invalid("raft: 0 < 2 x heartbeat <= electionMin < electionMax must hold"));
         }
         // Leases must survive the loss of the meta leader: two rounds of detection and election and one renewal fit in
         // one.
-        if self.fence.lease < self.raft.election_max * 4 + self.fence.lease / 6 {
+        if self.fence.lease < election_max * 4 + self.fence.lease / 6 {
             return Err(Error::Invalid(
                 "fence.lease must be at least 4 x raft.electionMax plus one renewal (lease / 6)",
             ));
