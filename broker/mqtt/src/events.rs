@@ -33,8 +33,8 @@ pub struct Receiver(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Notified when the receiver is dropped.
-    dropped: Notify,
+    /// Notified when the sender closes the queue or the receiver is dropped.
+    closed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -74,13 +74,14 @@ impl Sender {
             state.events.push_back(Event::Close(why));
             state.is_closed = true;
         });
+        self.0.closed.notify_waiters();
     }
 
-    /// Waits until the receiver is dropped. Returns at once if the queue is closed.
+    /// Waits until [`close`](Self::close) is called or the receiver is dropped.
     pub async fn closed(&self) {
-        let dropped = self.0.dropped.notified();
+        let closed = self.0.closed.notified();
         if !self.0.state.lock().is_closed {
-            dropped.await;
+            closed.await;
         }
     }
 
@@ -134,7 +135,7 @@ impl Drop for Receiver {
         // The waker would keep the task of the connection, and the events their room in the budget.
         let former = std::mem::replace(&mut *self.0.state.lock(), State { is_closed: true, ..State::default() });
         drop(former);
-        self.0.dropped.notify_waiters();
+        self.0.closed.notify_waiters();
     }
 }
 
@@ -204,6 +205,16 @@ mod tests {
         receiver.recv().await.unwrap();
         assert!(receiver.recv().now_or_never().is_none());
         assert_eq!(capacity(), 0);
+    }
+
+    /// A connection whose client reads nothing does not get to its `Close` for seconds.
+    #[tokio::test]
+    async fn a_task_that_waits_for_the_end_learns_of_a_close_before_the_receiver_does() {
+        let (sender, _receiver) = channel();
+        let mut closed = Box::pin(sender.closed());
+        assert!(closed.as_mut().now_or_never().is_none());
+        sender.close(Close::TakenOver);
+        assert!(closed.now_or_never().is_some());
     }
 
     #[tokio::test]

@@ -52,8 +52,12 @@ impl Memory {
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Returns whether the client is not read until the node holds less. A packet that has its room is read to its end.
     pub(super) fn waits_for_memory(&self) -> bool {
-        self.memory.backlog.node().is_exceeded()
-            && (self.input.needs_room() || (self.replies.bytes() > ALLOWANCE && self.input.reserved() == 0))
+        self.memory.backlog.node().is_exceeded() && self.depends_on_memory()
+    }
+
+    /// Returns whether the client is read only while the node is within its budget.
+    fn depends_on_memory(&self) -> bool {
+        self.input.needs_room() || (self.replies.bytes() > ALLOWANCE && self.input.reserved() == 0)
     }
 
     /// Returns the bytes that a SUBSCRIBE or UNSUBSCRIBE of `size` bytes is charged. A small packet is read without room, and can name
@@ -92,7 +96,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
         // The queue of a session grows without a turn while the client acknowledges nothing.
         let may_fall_behind = self.deliveries.has_unacknowledged() || self.input.reserved() > 0;
-        if self.memory.next_look.is_none() && (is_behind || may_fall_behind || self.waits_for_memory()) {
+        // Whatever the budget says now: another thread may exceed it before the connection decides whether to read.
+        if self.memory.next_look.is_none() && (is_behind || may_fall_behind || self.depends_on_memory()) {
             self.memory.next_look = Some(Instant::now() + LOOK_EVERY);
         }
         Ok(())

@@ -73,7 +73,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
             Reply::PubRel(packet_id, reason) => Packet::PubRel(Ack::new(packet_id, reason)),
             Reply::PubComp(packet_id, reason) => {
-                self.packet_ids.free(packet_id);
+                self.packet_ids.completed(packet_id);
                 Packet::PubComp(Ack::new(packet_id, reason))
             }
             Reply::Denied(packet_id, qos, denied) => {

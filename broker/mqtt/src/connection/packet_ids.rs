@@ -114,6 +114,13 @@ impl PacketIds {
         Ok(())
     }
 
+    /// Records a sent PUBCOMP. If its PUBREL had an identifier that was not in use, another exchange may have that by now.
+    pub(super) fn completed(&mut self, id: PacketId) {
+        if self.uses.get(&id) == Some(&Use::Released) {
+            self.free(id);
+        }
+    }
+
     /// Frees an identifier whose last acknowledgement was sent.
     pub(super) fn free(&mut self, id: PacketId) {
         if self.uses.remove(&id) == Some(Use::Requested) {

@@ -115,6 +115,18 @@ async fn every_answer_frees_its_identifier() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_pubcomp_for_an_unknown_identifier_does_not_free_a_later_publish_with_it() {
+    let bench = Bench::new();
+    let mut client = held(&bench, V5).await;
+    client.send_all([Packet::PubRel(Ack::success(id(1))), Packet::Publish(publish(QoS::ExactlyOnce, 1))]).await;
+    sleep(SECOND).await;
+    bench.fake.complete(0);
+    assert!(matches!(client.recv().await, Packet::PubComp(_)));
+    client.send(subscribe(1, &[("t", QoS::AtMostOnce)])).await;
+    client.expect_end(ReasonCode::ProtocolError).await;
+}
+
 /// Returns a PUBLISH of about this many bytes.
 fn large(packet_id: u16, bytes: usize) -> Packet {
     Packet::Publish(Publish { payload: vec![0; bytes].into(), ..publish(QoS::AtLeastOnce, packet_id) })
