@@ -1,4 +1,4 @@
-//! Checks of filters against the rules that take more than one turn.
+//! Checks and changes of filters that take more than one turn.
 //!
 //! A packet or a session can have thousands of filters, and each is compared with all rules. No further packet of the client is
 //! handled until its checks are complete.
@@ -9,7 +9,7 @@ use super::close::Ending;
 use super::guard::Guard;
 use super::open::Connection;
 use super::rules::Revocation;
-use super::subscribe::Request;
+use super::subscribe::{Removal, Request};
 use crate::session::Sessions;
 
 /// The unfinished checks of a connection.
@@ -17,18 +17,20 @@ use crate::session::Sessions;
 pub(super) struct Checks {
     /// Of a SUBSCRIBE.
     pub(super) request: Option<Box<Request>>,
+    /// Of an UNSUBSCRIBE.
+    pub(super) removal: Option<Box<Removal>>,
     /// Of all subscriptions, after the rules have changed or the session was resumed.
     pub(super) revocation: Option<Box<Revocation>>,
 }
 
 impl Checks {
     pub(super) fn is_empty(&self) -> bool {
-        self.request.is_none() && self.revocation.is_none()
+        self.request.is_none() && self.removal.is_none() && self.revocation.is_none()
     }
 
     /// Returns the bytes that count in the node's budget.
     pub(super) fn bytes(&self) -> usize {
-        self.request.as_deref().map_or(0, Request::bytes)
+        self.request.as_deref().map_or(0, Request::bytes) + self.removal.as_deref().map_or(0, Removal::bytes)
     }
 }
 
@@ -38,6 +40,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// # Errors
     /// Returns the end of the connection if a rule that denies a filter asks for it.
     pub(super) fn continue_checks(&mut self, until: Instant) -> Result<(), Ending> {
+        if let Some(removal) = self.checks.removal.take() {
+            self.remove_filters(*removal, until);
+        }
         // The SUBSCRIBE first: the session has to get a filter before it is told to remove it.
         if let Some(request) = self.checks.request.take() {
             self.check_request(*request, until)?;

@@ -5,10 +5,11 @@
 use covey_codec::Packet;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
+use tokio::time::Instant;
 
 use super::close::Ending;
 use super::guard::Guard;
-use super::open::{Connection, PACKETS_PER_TURN};
+use super::open::{Connection, PACKETS_PER_TURN, TURN};
 use super::wire::{Output, Progress, progress};
 use crate::session::Sessions;
 
@@ -48,6 +49,12 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     fn discard_packets(&mut self) -> Result<bool, Ending> {
         if let Some(pace) = &mut self.pace {
             pace.give_up();
+        }
+        // The session may have the first part of a long request. The rules are checked again when it is resumed.
+        self.checks.revocation = None;
+        self.continue_checks(Instant::now() + TURN)?;
+        if !self.checks.is_empty() {
+            return Ok(true);
         }
         for _ in 0..PACKETS_PER_TURN {
             match self.input.decode()? {

@@ -2,9 +2,11 @@
 //! session.
 
 use covey_codec::packet::{Subscribe, Subscription as Wanted, Unsubscribe};
-use covey_codec::{MqttStr, ReasonCode};
+use covey_codec::{MqttStr, PacketId, ReasonCode};
 use covey_contract::access::OnDenial;
-use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesOrdered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 
 use super::close::{Closed, Ending};
@@ -16,6 +18,11 @@ use crate::session::{Session, Sessions, Subscription};
 /// Filters that one packet may always name; more if a session may have more. The limit of a session does not bound a packet,
 /// which may repeat one filter until it no longer fits into a log entry. Denied filters count too, since each is checked against the rules.
 const FILTERS_PER_PACKET: usize = 10_000;
+/// Most filters that the session gets in one call. It adds or removes those of a transient session at once.
+const FILTERS_PER_CALL: usize = 500;
+
+/// The answers of the session to the parts of a packet.
+type Parts = FuturesOrdered<BoxFuture<'static, Vec<ReasonCode>>>;
 
 /// A SUBSCRIBE whose filters are being checked.
 #[derive(Debug)]
@@ -25,8 +32,11 @@ pub(super) struct Request {
     size: usize,
     /// For each filter that was checked, the reason code if it is refused.
     refused: Vec<Option<ReasonCode>>,
-    /// The other filters that were checked.
+    /// The other filters that were checked, as far as the session does not have them yet.
     admitted: Vec<Subscription>,
+    /// The filters that the session has, and its answers.
+    passed: Vec<MqttStr>,
+    parts: Parts,
     /// The first denial by the rules.
     why: Option<Denied>,
 }
@@ -37,16 +47,33 @@ impl Request {
     }
 }
 
+/// An UNSUBSCRIBE whose filters are being passed to the session.
+#[derive(Debug)]
+pub(super) struct Removal {
+    packet_id: PacketId,
+    /// Bytes that it is charged.
+    size: usize,
+    /// The filters that the session does not have yet.
+    filters: std::vec::IntoIter<MqttStr>,
+    parts: Parts,
+}
+
+impl Removal {
+    pub(super) fn bytes(&self) -> usize {
+        self.size
+    }
+}
+
 impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_subscribe(&mut self, packet: Subscribe, size: usize) -> Result<(), Ending> {
         self.packet_ids.request(packet.packet_id)?;
         let count = packet.subscriptions.len();
         let size = self.admit_request(size, count)?;
-        let (refused, admitted) = (Vec::with_capacity(count), Vec::with_capacity(count));
-        self.check_request(Request { packet, size, refused, admitted, why: None }, Instant::now() + TURN)
+        let (refused, admitted, passed, parts) = (Vec::with_capacity(count), Vec::new(), Vec::new(), Parts::new());
+        self.check_request(Request { packet, size, refused, admitted, passed, parts, why: None }, Instant::now() + TURN)
     }
 
-    /// Checks the remaining filters and passes the request to the session. Keeps it for the next turn if the time is over before.
+    /// Checks the remaining filters, passes them to the session in parts, and queues the SUBACK. Keeps the request for the next turn if the time is over before.
     pub(super) fn check_request(&mut self, mut request: Request, until: Instant) -> Result<(), Ending> {
         let identifier = request.packet.properties.subscription_identifier;
         while let Some(wanted) = request.packet.subscriptions.get(request.refused.len()) {
@@ -59,30 +86,30 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if refusal.is_none() {
                 request.admitted.push(self.remember(wanted, identifier));
             }
+            if request.admitted.len() == FILTERS_PER_CALL {
+                self.pass_on(&mut request);
+            }
             if request.refused.len() < request.packet.subscriptions.len() && Instant::now() >= until {
                 self.checks.request = Some(Box::new(request));
                 return Ok(());
             }
         }
-        self.pass_on(request);
-        Ok(())
-    }
-
-    /// Gives the admitted filters to the session, and queues the SUBACK.
-    fn pass_on(&mut self, Request { packet, size, refused, admitted, why }: Request) {
-        let packet_id = packet.packet_id;
-        if admitted.is_empty() {
-            let reply =
-                Reply::SubAck { packet_id, reasons: merge(refused, Vec::new()), denied: why, answers: Vec::new() };
-            self.replies.push(Order::Subscription, size, std::future::ready(reply));
-            return;
-        }
-        let filters: Vec<MqttStr> = admitted.iter().map(|admitted| admitted.filter.clone()).collect();
-        let reply = self.session.subscribe(admitted).map(move |granted| {
-            let answers = filters.into_iter().zip(granted.iter().copied()).collect();
+        self.pass_on(&mut request);
+        let Request { packet: Subscribe { packet_id, .. }, size, refused, passed, parts, why, .. } = request;
+        let reply = parts.concat().map(move |granted| {
+            let answers = passed.into_iter().zip(granted.iter().copied()).collect();
             Reply::SubAck { packet_id, reasons: merge(refused, granted), denied: why, answers }
         });
         self.replies.push(Order::Subscription, size, reply);
+        Ok(())
+    }
+
+    /// Gives the admitted filters to the session.
+    fn pass_on(&mut self, request: &mut Request) {
+        if !request.admitted.is_empty() {
+            request.passed.extend(request.admitted.iter().map(|admitted| admitted.filter.clone()));
+            request.parts.push_back(self.session.subscribe(std::mem::take(&mut request.admitted)).boxed());
+        }
     }
 
     fn max_filters_per_packet(&self) -> usize {
@@ -145,13 +172,30 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             ));
         }
         let size = self.admit_request(size, unsubscribe.filters.len())?;
-        for filter in &unsubscribe.filters {
-            self.filters.remove(filter);
-        }
-        let filters = unsubscribe.filters.iter().map(MqttStr::detached).collect();
-        let done = self.session.unsubscribe(filters);
-        self.replies.push(Order::Subscription, size, done.map(move |reasons| Reply::UnsubAck(packet_id, reasons)));
+        let filters = unsubscribe.filters.iter().map(MqttStr::detached).collect::<Vec<_>>().into_iter();
+        self.remove_filters(Removal { packet_id, size, filters, parts: Parts::new() }, Instant::now() + TURN);
         Ok(())
+    }
+
+    /// Passes the remaining filters to the session and queues the UNSUBACK. Keeps them for the next turn if the time is over before.
+    pub(super) fn remove_filters(&mut self, mut removal: Removal, until: Instant) {
+        while removal.filters.len() > 0 {
+            let part: Vec<MqttStr> = removal.filters.by_ref().take(FILTERS_PER_CALL).collect();
+            for filter in &part {
+                self.filters.remove(filter);
+            }
+            removal.parts.push_back(self.session.unsubscribe(part).boxed());
+            if removal.filters.len() > 0 && Instant::now() >= until {
+                self.checks.removal = Some(Box::new(removal));
+                return;
+            }
+        }
+        let Removal { packet_id, size, parts, .. } = removal;
+        self.replies.push(
+            Order::Subscription,
+            size,
+            parts.concat().map(move |reasons| Reply::UnsubAck(packet_id, reasons)),
+        );
     }
 }
 

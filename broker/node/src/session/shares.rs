@@ -266,7 +266,7 @@ impl NodeSession {
         self.local.shares.lock().end_request(wanted);
         let admitted = wanted.iter().zip(codes).filter(|(wanted, code)| is_shared(&wanted.filter) && !code.is_error());
         let admitted: Vec<_> = admitted.collect();
-        // A packet can repeat a share thousands of times. It is joined once, with the options that would replace the others.
+        // A packet can repeat a share thousands of times. Each part of it joins once, with the options that would replace the others.
         let last: BTreeMap<&str, _> = admitted.iter().map(|(wanted, _)| (wanted.filter.as_str(), *wanted)).collect();
         if last.is_empty() {
             return;

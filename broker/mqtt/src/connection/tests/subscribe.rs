@@ -272,3 +272,24 @@ async fn the_subscriptions_of_a_large_session_are_checked_in_turns() {
     assert!(turns > 3, "{turns} turns");
     assert_eq!(bench.fake.calls(), [Call::Unsubscribe(vec![text("x1999")])]);
 }
+
+#[tokio::test]
+async fn the_session_gets_the_filters_of_a_long_packet_in_parts_and_the_client_one_answer() {
+    let bench = Bench::with(Limits { max_packet_size: 1 << 20, max_subscriptions: 10_000, ..limits() });
+    let mut client = bench.connect(V5).await;
+    let texts: Vec<String> = (0..1100).map(|number| number.to_string()).collect();
+    let filters: Vec<&str> = texts.iter().map(String::as_str).collect();
+    let wanted: Vec<_> = filters.iter().copied().zip([QOS0, QOS1, QOS2].into_iter().cycle()).collect();
+    client.send(subscribe(1, &wanted)).await;
+    let granted = [ReasonCode::Success, ReasonCode::GrantedQos1, ReasonCode::GrantedQos2];
+    assert!(client.suback().await.reasons.into_iter().eq(granted.into_iter().cycle().take(1100)));
+    client.send(unsubscribe(2, &filters)).await;
+    assert!(matches!(client.recv().await, Packet::UnsubAck(ack) if ack.reasons.len() == 1100));
+    let length = |call| match call {
+        Call::Subscribe(all) => all.len(),
+        Call::Unsubscribe(all) => all.len(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(bench.fake.calls().into_iter().map(length).collect::<Vec<_>>(), [500, 500, 100, 500, 500, 100]);
+    assert_eq!(subscribed(&bench), texts);
+}
