@@ -101,11 +101,18 @@ impl ShardMachine {
     }
 }
 
+/// Fails if the shard follows rules that this version does not know. Later versions take its level as proof that all members know them.
+fn check_level(state: &shard::ShardState) -> Result<(), StoreError> {
+    let (found, known) = (state.format_level(), FormatLevel::OWN);
+    if found > known { Err(StoreError::NewerLevel { found, known }) } else { Ok(()) }
+}
+
 impl StateMachine for ShardMachine {
     fn apply(&mut self, _index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
         let entry = Entry::decode(command).map_err(unreadable)?;
         let mut state = self.replica.state.lock();
         let outcomes: Vec<Outcome> = state.apply(entry, &mut RowsAdapter(rows));
+        check_level(&state)?;
         self.row_bytes = state.row_bytes();
         drop(state);
         Ok(covey_core::encode(&outcomes).into())
@@ -136,6 +143,7 @@ impl StateMachine for ShardMachine {
         // Bodies are read when they are sent, so that a backlog need not fit into memory.
         let mut but_bodies = rows.filter(|row| !row.as_ref().is_ok_and(|(key, _)| shard::ShardState::is_body(key)));
         let state = restore(&mut but_bodies, |rows| shard::ShardState::restore(rows))?;
+        check_level(&state)?;
         self.row_bytes = state.row_bytes();
         *self.replica.state.lock() = state;
         self.on_readable();
@@ -312,6 +320,22 @@ mod tests {
         assert!(!machine.format_level.is_at_least(FormatLevel::RETAINED_KEYS));
         machine.on_readable();
         assert!(machine.format_level.is_at_least(level) && !machine.format_level.is_at_least(level + 1));
+    }
+
+    /// Its level would let the node propose entries which the members with this version cannot read.
+    #[test]
+    fn a_shard_with_the_level_of_a_later_version_is_refused() {
+        let upgrade = Entry { time: 0, operations: vec![shard::Operation::Upgrade { level: FormatLevel::OWN + 1 }] };
+        let mut rows = BTreeMap::<Vec<u8>, Vec<u8>>::new();
+        shard::ShardState::default().apply(upgrade.clone(), &mut rows);
+        let mut stored = rows.into_iter().map(|(key, value)| Ok((Bytes::from(key), Bytes::from(value))));
+        let errors = [
+            shard_machine().apply(1, &upgrade.encode(), &mut Rows::new()).unwrap_err(),
+            shard_machine().load(1, &mut stored).unwrap_err(),
+        ];
+        for error in errors {
+            assert!(error.to_string().contains("start the later version again"), "{error}");
+        }
     }
 
     /// A node that was away proposes with the time of the last entry that it knows.

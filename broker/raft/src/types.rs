@@ -135,6 +135,9 @@ pub enum StoreError {
     /// The snapshot was written by a newer version.
     #[error("the snapshot has format {found}, this version reads up to {known}")]
     Newer { found: u32, known: u32 },
+    /// All members have run a later version, and the group has stored its format level.
+    #[error("the cluster has format level {found}, this version knows up to {known}; start the later version again")]
+    NewerLevel { found: u32, known: u32 },
 }
 
 impl StoreError {

@@ -33,6 +33,9 @@ pub(super) fn checksum(level: u32) -> u64 {
     log.random_entries(5000);
     log.large_session();
     log.many_sessions();
+    if level >= crate::shard::SWEPT_MEMBERS {
+        log.many_members();
+    }
     log.trace.checksum
 }
 
@@ -209,6 +212,44 @@ impl Log {
         let down = Operation::NodeDown { node: claims[0].node, epoch: claims[0].epoch };
         self.apply(claims.into_iter().map(Operation::Claim).collect());
         self.apply(vec![down]);
+        self.random_entries(20);
+    }
+
+    /// A node loses more members of shares, and more subscriptions, than one entry removes.
+    fn many_members(&mut self) {
+        let (node, epoch, options) = (NodeId::new(10), NodeEpoch::FIRST, self.options());
+        let limits = Limits { messages: 9, bytes: 1 << 20, subscriptions: 1000 };
+        let join = |number: u32| {
+            let (share, client) = (format!("$share/many/{}", number % 3).into(), number.to_string().into());
+            let (owner, bound_to) = (OwnerEpoch::FIRST, Some((node, epoch)));
+            Operation::Join(Join { share, client, owner, bound_to, options, limits })
+        };
+        self.apply([Operation::LimitSubscriptions { bytes: 1 << 40 }].into_iter().chain((0..2500).map(join)).collect());
+        for client in ["s0", "s1", "s2", "s3", "s4"] {
+            // Resumed with an expiry of 0, so it ends with its node.
+            let claims = [600, 0].map(|expiry| Claim {
+                node,
+                epoch,
+                expiry,
+                clean_start: false,
+                principal: "p".into(),
+                limits,
+                ..self.valid_claim(client)
+            });
+            self.apply(claims.map(Operation::Claim).into());
+            let owner = self.state.session_of(client).unwrap().1.profile.owner;
+            let one = |number: u32| Subscription {
+                filter: number.to_string().into(),
+                options,
+                retained: WantRetained::Never,
+            };
+            self.apply(vec![Operation::Subscribe {
+                client: client.into(),
+                owner,
+                subscriptions: (0..512).map(one).collect(),
+            }]);
+        }
+        self.apply(vec![Operation::NodeDown { node, epoch }]);
         self.random_entries(20);
     }
 

@@ -19,7 +19,7 @@ pub const ORDERED_CLAIMS: u32 = 3;
 impl ShardState {
     /// Applies [`Operation::Claim`](super::Operation::Claim).
     pub(super) fn claim(&mut self, claim: Claim, rows: &mut dyn Rows) -> Outcome {
-        if self.senders.get(&claim.node).is_some_and(|sender| Some(claim.epoch) <= sender.ended) {
+        if self.has_ended(claim.node, claim.epoch) {
             return Outcome::Stale;
         }
         let is_new = self.note_claim(&claim, rows);

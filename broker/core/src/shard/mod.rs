@@ -42,7 +42,7 @@ pub use quota::{BOUNDED_FILTERS, GUARANTEED, QueueLimits};
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};
-pub use sweep::{BOUNDED_ENTRIES, SWEPT_SUBSCRIPTIONS};
+pub use sweep::{BOUNDED_ENTRIES, SWEPT_MEMBERS, SWEPT_SUBSCRIPTIONS};
 pub use work::{ENTRY_WORK, FILTERS_PER_OPERATION};
 
 #[cfg(test)]

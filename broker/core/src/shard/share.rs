@@ -84,8 +84,7 @@ impl ShardState {
     /// Applies [`Operation::Join`](super::command::Operation::Join).
     pub(super) fn join(&mut self, join: Join, rows: &mut dyn Rows) -> Outcome {
         let Join { share: text, client, owner, bound_to, options, limits } = join;
-        let has_ended = |(node, epoch): (NodeId, NodeEpoch)| Some(epoch) <= self.ended_epoch(node);
-        if bound_to.is_some_and(has_ended) {
+        if bound_to.is_some_and(|(node, epoch)| self.has_ended(node, epoch)) {
             return Outcome::Stale;
         }
         let id = match self.share_ids.get(&text) {
@@ -197,15 +196,31 @@ impl ShardState {
         Outcome::Known(true)
     }
 
-    /// Removes the transient members whose node epoch has ended.
-    pub(super) fn end_memberships(&mut self, node: NodeId, epoch: NodeEpoch, rows: &mut dyn Rows) {
-        let is_gone = |member: &Member| member.bound_to.is_some_and(|(on, under)| on == node && under <= epoch);
-        let members = self.shares.iter().flat_map(|(id, share)| {
-            share.members.iter().filter(|(_, member)| is_gone(member)).map(|(client, _)| (*id, client.clone()))
-        });
-        let gone: Vec<(ShareId, Box<str>)> = members.collect();
-        for (id, client) in gone {
-            self.remove_member(id, &client, is_gone, rows);
+    /// Returns whether a member is transient and its node epoch has ended. The sweep removes it.
+    pub fn is_gone(&self, member: &Member) -> bool {
+        member.bound_to.is_some_and(|(node, epoch)| self.has_ended(node, epoch))
+    }
+
+    /// Returns the client ids of the members of a share that are gone.
+    pub(super) fn gone_members(&self, id: ShareId) -> impl Iterator<Item = &str> {
+        let members = self.shares.get(&id).into_iter().flat_map(|share| &share.members);
+        members.filter(|(_, member)| self.is_gone(member)).map(|(client, _)| &**client)
+    }
+
+    /// Removes at most `most` members that are gone. Only removals count: `deserted` can have further shares here than on a
+    /// replica that has restarted, and both must remove the same members.
+    pub(super) fn end_memberships(&mut self, mut most: usize, rows: &mut dyn Rows) {
+        while most > 0
+            && let Some(id) = self.deserted.first().copied()
+        {
+            let gone: Vec<Box<str>> = self.gone_members(id).take(most).map(Box::from).collect();
+            if gone.len() < most {
+                self.deserted.remove(&id);
+            }
+            most -= gone.len();
+            for client in gone {
+                self.remove_member(id, &client, |_| true, rows);
+            }
         }
     }
 

@@ -16,6 +16,7 @@ use super::keys::Keys;
 use super::quota::QueueLimits;
 use super::session::{Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
+use super::sweep::SWEPT_MEMBERS;
 use super::timers::Timers;
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
@@ -128,6 +129,8 @@ pub struct ShardState {
     pub(super) discarded_subscriptions: BTreeMap<SessionId, BTreeMap<Box<str>, Options>>,
     /// Sessions that are still held under an epoch that has ended.
     pub(super) abandoned: BTreeSet<SessionId>,
+    /// Shares that may still have members of an epoch that has ended.
+    pub(super) deserted: BTreeSet<ShareId>,
     /// Offline sessions, by the time at which something is due.
     pub(super) timers: Timers,
     /// Effects since the last `take_effects`.
@@ -417,7 +420,9 @@ impl ShardState {
         if !self.has_bounded_entries() {
             self.end_abandoned(usize::MAX, rows);
         }
-        self.end_memberships(node, epoch, rows);
+        if self.format_level < SWEPT_MEMBERS {
+            self.end_memberships(usize::MAX, rows);
+        }
         Outcome::Done
     }
 

@@ -1,7 +1,7 @@
-//! Work that is too much for one entry: the queue and the subscriptions of a session that has ended, and the sessions of a node that is down.
+//! Work that is too much for one entry: the queue and the subscriptions of a session that has ended, and the sessions and members of a node that is down.
 //!
 //! An operation only notes such work, and each entry ends with a bounded part of it. The notes have no rows of their own:
-//! slots and subscriptions without a session, and holders whose epoch has ended, are recognised when the state is restored.
+//! slots and subscriptions without a session, and holders and members whose epoch has ended, are recognised when the state is restored.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,11 @@ use crate::subscriptions::Options;
 pub const BOUNDED_ENTRIES: u32 = 4;
 /// Format level from which the subscriptions of a session that has ended are swept, if they are many.
 pub const SWEPT_SUBSCRIPTIONS: u32 = 6;
+/// Format level from which the members of shares on a node that is down are swept, and an entry ends only as many of its
+/// sessions as have [`SUBSCRIPTIONS_PER_ENTRY`] together.
+pub const SWEPT_MEMBERS: u32 = 11;
+/// Most members that one entry removes from shares.
+const MEMBERS_PER_ENTRY: usize = 1000;
 /// Most subscriptions that go at once with their session, and that one entry sweeps. It is not below what an entry adds
 /// ([`FILTERS_PER_OPERATION`](super::FILTERS_PER_OPERATION)), so the sweep keeps up.
 const SUBSCRIPTIONS_PER_ENTRY: usize = 1024;
@@ -25,7 +30,10 @@ const SESSIONS_PER_ENTRY: usize = 250;
 impl ShardState {
     /// Returns whether work is left, so that the leader has to propose another entry.
     pub fn needs_sweep(&self) -> bool {
-        !self.discarded.is_empty() || !self.discarded_subscriptions.is_empty() || !self.abandoned.is_empty()
+        !self.discarded.is_empty()
+            || !self.discarded_subscriptions.is_empty()
+            || !self.abandoned.is_empty()
+            || !self.deserted.is_empty()
     }
 
     pub(super) fn has_bounded_entries(&self) -> bool {
@@ -72,19 +80,26 @@ impl ShardState {
         }
     }
 
-    /// Notes all sessions whose holder belongs to an epoch that has ended.
+    /// Notes all sessions whose holder belongs to an epoch that has ended, and all shares with such members.
     pub(super) fn find_abandoned(&mut self) {
         let held = self.sessions.iter().filter_map(|(id, session)| Some((*id, session.profile.holder?)));
         self.abandoned =
-            held.filter(|(_, holder)| Some(holder.epoch) <= self.ended_epoch(holder.node)).map(|(id, _)| id).collect();
+            held.filter(|(_, holder)| self.has_ended(holder.node, holder.epoch)).map(|(id, _)| id).collect();
+        self.deserted = self.shares.keys().copied().filter(|id| self.gone_members(*id).next().is_some()).collect();
     }
 
-    /// Makes at most `most` abandoned sessions offline, or ends them.
+    /// Makes at most `most` abandoned sessions offline, or ends them; fewer if those that end have many subscriptions.
     pub(super) fn end_abandoned(&mut self, most: usize, rows: &mut dyn Rows) {
+        let mut subscriptions = 0;
         for _ in 0..most {
             let Some(id) = self.abandoned.pop_first() else { return };
+            let ending = self.session(id).filter(|session| session.profile.expiry == 0);
+            subscriptions += ending.map_or(0, |session| session.profile.subscriptions.len());
             self.leave(id, rows);
             self.remove_if_over(id, rows);
+            if subscriptions >= SUBSCRIPTIONS_PER_ENTRY && self.format_level >= SWEPT_MEMBERS {
+                return;
+            }
         }
     }
 
@@ -92,6 +107,7 @@ impl ShardState {
     /// without an inbox.
     pub(super) fn sweep(&mut self, rows: &mut dyn Rows) {
         self.end_abandoned(SESSIONS_PER_ENTRY, rows);
+        self.end_memberships(MEMBERS_PER_ENTRY, rows);
         self.sweep_subscriptions();
         let mut left = if self.has_bounded_entries() { SLOTS_PER_ENTRY } else { usize::MAX };
         while left > 0

@@ -101,6 +101,11 @@ impl ShardState {
         self.senders.get(&node)?.ended
     }
 
+    /// Returns whether this shard knows that the epoch of the node has ended.
+    pub(super) fn has_ended(&self, node: NodeId, epoch: NodeEpoch) -> bool {
+        Some(epoch) <= self.ended_epoch(node)
+    }
+
     /// Returns the id of the newest message. Ids grow in the order in which messages are enqueued.
     pub fn newest_body(&self) -> u64 {
         self.header.last_body

@@ -8,21 +8,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tracing::info;
+use tokio::time::Instant;
+use tracing::{info, warn};
 
 use super::Membership;
 use crate::network::Reports;
 
-/// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-pub(super) const OWN: u32 = 10;
 /// Pause between two looks at the lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which the level may stay below that of this version before a warning says so, and between two warnings.
+const WARNING_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Level that all members are known to have; cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FormatLevel(Arc<AtomicU32>);
 
 impl FormatLevel {
+    /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
+    pub(crate) const OWN: u32 = covey_core::shard::SWEPT_MEMBERS;
     /// Retained writes have exactly-once keys.
     pub(crate) const RETAINED_KEYS: u32 = 1;
     /// Shards apply `Operation::DropExpired`.
@@ -37,14 +40,8 @@ impl FormatLevel {
     pub(crate) const BOUNDED_ENTRIES: u32 = covey_core::shard::BOUNDED_ENTRIES;
     /// Shards apply `Operation::LimitQueues`.
     pub(crate) const QUEUE_LIMITS: u32 = 5;
-    /// Shards spread the end of many subscriptions over entries.
-    pub(crate) const SWEPT_SUBSCRIPTIONS: u32 = covey_core::shard::SWEPT_SUBSCRIPTIONS;
-    /// Shards bound the patterns of filters, the members of shares, and the notes about retained messages.
-    pub(crate) const BOUNDED_FILTERS: u32 = covey_core::shard::BOUNDED_FILTERS;
     /// The retained group bounds the removal of expired messages by the bytes of their topics.
     pub(crate) const BOUNDED_EXPIRY: u32 = 7;
-    /// Shards say that a QoS 2 publish is a repetition.
-    pub(crate) const REPEATED_QOS2: u32 = covey_core::shard::REPEATED_QOS2;
     /// Shards apply `Operation::Refuse`, and do not report the repetition of a QoS 2 publish as queued if it has matched nothing.
     pub(crate) const FINAL_REFUSALS: u32 = covey_core::shard::FINAL_REFUSALS;
     /// The retained group applies `Refusal::Final`.
@@ -52,7 +49,7 @@ impl FormatLevel {
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {
-        self.is_at_least(OWN)
+        self.is_at_least(Self::OWN)
     }
 
     /// Returns whether all members apply the entries of this level.
@@ -68,7 +65,8 @@ impl FormatLevel {
         }
     }
 
-    pub(super) fn get(&self) -> u32 {
+    /// Returns the level. It can exceed [`OWN`](Self::OWN) on a node that was downgraded.
+    pub(crate) fn get(&self) -> u32 {
         self.0.load(Ordering::Relaxed)
     }
 
@@ -76,23 +74,41 @@ impl FormatLevel {
     fn learn(&self, reports: &Reports) {
         let levels = reports.values().map(|report| report.as_ref().map_or(0, |report| report.level));
         let learnt = reports.values().flatten().map(|report| report.cluster_level);
-        self.raise_to(learnt.fold(levels.fold(OWN, u32::min), u32::max));
+        self.raise_to(learnt.fold(levels.fold(Self::OWN, u32::min), u32::max));
     }
+}
+
+/// Returns the members that have not reported the level of this version.
+fn behind(reports: &Reports) -> Vec<String> {
+    let behind =
+        reports.iter().filter(|(_, report)| report.as_ref().is_none_or(|report| report.level < FormatLevel::OWN));
+    behind.map(|(node, _)| node.to_string()).collect()
 }
 
 impl Membership {
     /// Asks for reports until all members have the level of this version.
     pub(crate) async fn learn_format_level(self: Arc<Self>) {
         let (node, lease) = (&self.node, self.node.config.fence.lease);
+        let mut warn_at = Instant::now() + WARNING_INTERVAL;
         loop {
             // A node without a lease may not know all members yet.
             while !node.has_lease() {
                 tokio::time::sleep(LEASE_INTERVAL).await;
             }
-            node.format_level.learn(&node.network.reports(lease / 3).await);
+            let reports = node.network.reports(lease / 3).await;
+            node.format_level.learn(&reports);
             if node.format_level.is_current() {
-                info!(format_level = OWN, "all members read the entries of this version");
+                info!(format_level = FormatLevel::OWN, "all members read the entries of this version");
                 return;
+            }
+            if Instant::now() >= warn_at {
+                warn_at = Instant::now() + WARNING_INTERVAL;
+                warn!(
+                    format_level = node.format_level.get(),
+                    members = ?behind(&reports),
+                    "members are down or run an earlier version, so the cluster lacks guarantees of this one; complete \
+                     the rollout, or start these members (docs/upgrade.md)"
+                );
             }
             tokio::time::sleep(lease / 3).await;
         }
@@ -105,6 +121,15 @@ mod tests {
 
     use super::*;
     use crate::lease::Report;
+
+    const OWN: u32 = FormatLevel::OWN;
+
+    #[test]
+    fn the_warning_names_the_members_that_are_down_or_have_an_earlier_version() {
+        let nodes = [1, 2, 3].map(NodeId::new);
+        let reports = [Some(OWN), Some(OWN - 1), None].map(|level| Some(Report { level: level?, ..Report::default() }));
+        assert_eq!(behind(&nodes.into_iter().zip(reports).collect()), [nodes[1].to_string(), nodes[2].to_string()]);
+    }
 
     #[test]
     fn new_entries_wait_until_every_member_is_known_to_read_them() {

@@ -105,7 +105,7 @@ impl Membership {
         Report {
             has_lease: self.node.has_lease(),
             reaches,
-            level: level::OWN,
+            level: FormatLevel::OWN,
             cluster_level: self.node.format_level.get(),
         }
     }

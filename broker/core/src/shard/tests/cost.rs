@@ -95,6 +95,31 @@ fn the_sessions_of_a_node_that_is_down_are_ended_by_many_entries() {
 }
 
 #[test]
+fn the_members_and_the_subscriptions_on_a_node_that_is_down_are_removed_by_many_entries() {
+    let down = || Operation::NodeDown { node: NodeId::new(1), epoch: NodeEpoch::new(1) };
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level: SWEPT_MEMBERS });
+    shard.cost((0..4000).map(|number| share::join(&number.to_string(), 1, QoS::AtLeastOnce, true)).collect());
+    let most = sweep(&mut shard, down(), b'j');
+    assert!(most < 2500, "{most}");
+    assert!(shard.state.share_of(share::SHARE).is_none());
+
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level: SWEPT_MEMBERS });
+    for number in 1..=5 {
+        let client = number.to_string();
+        shard.claim(&client, 60, 2 * number);
+        // It is resumed with an expiry of 0, so it ends with its node.
+        let Operation::Claim(again) = claim(&client, 0, 2 * number + 1) else { unreachable!() };
+        shard.apply(Operation::Claim(Claim { limits: ROOMY, ..again }));
+        let owner = shard.state.session_of(&client).unwrap().1.profile.owner;
+        (0..1000).for_each(|filter| drop(shard.subscribe(&client, owner, &filter.to_string(), QoS::AtLeastOnce)));
+    }
+    let most = sweep(&mut shard, down(), b'u');
+    assert!(most < 2500, "{most}");
+}
+
+#[test]
 fn a_session_that_is_claimed_before_its_turn_stays_online() {
     let mut shard = Shard::upgraded();
     for connection in 1..=1000 {

@@ -120,19 +120,10 @@ impl Leader {
 
     /// Gives the shard the format level of the cluster, before the operations that wait.
     pub(super) fn update_level(&self, term: &mut Term) {
-        for level in [
-            FormatLevel::ORDERED_CLAIMS,
-            FormatLevel::BOUNDED_ENTRIES,
-            FormatLevel::SWEPT_SUBSCRIPTIONS,
-            FormatLevel::BOUNDED_FILTERS,
-            FormatLevel::REPEATED_QOS2,
-            FormatLevel::FINAL_REFUSALS,
-            FormatLevel::FINAL_RETAINED_REFUSALS,
-        ] {
-            if term.format_level < level && self.format_level.is_at_least(level) {
-                term.format_level = level;
-                term.batch.push_first(Operation::Upgrade { level }, Waiter::None);
-            }
+        let level = self.format_level.get().min(FormatLevel::OWN);
+        if level >= FormatLevel::ORDERED_CLAIMS && term.format_level < level {
+            term.format_level = level;
+            term.batch.push_first(Operation::Upgrade { level }, Waiter::None);
         }
     }
 

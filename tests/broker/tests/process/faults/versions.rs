@@ -1,6 +1,6 @@
-//! A rollout from an earlier build to this one and back, under load.
+//! A rollout from an earlier build to this one under load. It is first taken back before its last broker.
 //!
-//! `COVEY_TEST_FORMER_BINARY` names the earlier build, which must have the same formats. Without it the test is one rolling restart.
+//! `COVEY_TEST_FORMER_BINARY` names the earlier build, which may have a lower format level. Without it the test is one rolling restart.
 
 use std::path::{Path, PathBuf};
 
@@ -19,9 +19,9 @@ fn start(local: &Local, program: &Path, ordinal: usize) -> Result<Broker> {
     Broker::start_from(program, &Config::load(&file)?, &file, ordinal)
 }
 
-/// Replaces one broker after the other by `program`. A broker that stops hands its groups over, so both builds lead.
-async fn roll(local: &Local, load: &Load, brokers: &mut [Broker], program: &Path) -> Result<()> {
-    for ordinal in BROKERS {
+/// Replaces the first `count` brokers by `program`, one after the other. A broker that stops hands its groups over, so both builds lead.
+async fn roll(local: &Local, load: &Load, brokers: &mut [Broker], count: usize, program: &Path) -> Result<()> {
+    for ordinal in 0..count {
         brokers[ordinal].stop().await?;
         load.flows().await?;
         brokers[ordinal] = start(local, program, ordinal)?;
@@ -34,7 +34,7 @@ async fn roll(local: &Local, load: &Load, brokers: &mut [Broker], program: &Path
 }
 
 #[tokio::test]
-async fn no_acknowledged_message_is_lost_in_a_rollout_from_an_earlier_build_and_back() -> Result<()> {
+async fn no_acknowledged_message_is_lost_in_a_rollout_from_an_earlier_build() -> Result<()> {
     let named = std::env::var_os("COVEY_TEST_FORMER_BINARY").map(PathBuf::from);
     let former = named.clone().map_or_else(binary, Ok)?;
     let folder = folder().await?;
@@ -49,8 +49,12 @@ async fn no_acknowledged_message_is_lost_in_a_rollout_from_an_earlier_build_and_
     }
     let load = Load::new(local.addresses()).await?;
     let rollouts = async {
-        roll(&local, &load, &mut brokers, &binary()?).await?;
-        if named.is_some() { roll(&local, &load, &mut brokers, &former).await } else { Ok(()) }
+        // The format level rises with the last broker, and then there is no way back.
+        if named.is_some() {
+            roll(&local, &load, &mut brokers, BROKERS.len() - 1, &binary()?).await?;
+            roll(&local, &load, &mut brokers, BROKERS.len() - 1, &former).await?;
+        }
+        roll(&local, &load, &mut brokers, BROKERS.len(), &binary()?).await
     };
     Box::pin(load.during(rollouts)).await?;
     local.crash().await
