@@ -51,9 +51,10 @@ pub(crate) fn once_in(mean: Duration) -> bool {
 /// Runs the tasks of one process. Dropping it ends each of them at the `await` where it is.
 pub(crate) struct Scheduler {
     /// Keeps the only blocking thread busy until it is dropped, so that blocking work queues up. That also keeps tokio from
-    /// advancing its clock. Dropped before the runtime, which waits for the thread.
+    /// advancing its clock.
     gate: Option<mpsc::Sender<()>>,
-    runtime: Runtime,
+    /// `None` while the scheduler is dropped.
+    runtime: Option<Runtime>,
     /// Notified when no task can run.
     idle: Arc<Notify>,
     /// Rate of this process's clocks in percent.
@@ -75,20 +76,25 @@ impl Scheduler {
             .on_thread_park(move || parked.notify_waiters())
             .build()
             .unwrap();
-        let mut scheduler = Self { gate: None, runtime, idle, rate: rand::random_range(96..=104), last: now() };
+        let mut scheduler =
+            Self { gate: None, runtime: Some(runtime), idle, rate: rand::random_range(96..=104), last: now() };
         scheduler.run_blocking_work();
         scheduler
     }
 
+    fn runtime(&self) -> &Runtime {
+        self.runtime.as_ref().unwrap()
+    }
+
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.spawn(task);
+        self.runtime().spawn(task);
     }
 
     /// Advances the clocks to the present and runs tasks until all of them wait.
     pub(crate) fn run_tasks(&mut self) {
         self.set_boot_time();
         let passed = now().saturating_sub(std::mem::replace(&mut self.last, now()));
-        self.runtime.block_on(async {
+        self.runtime().block_on(async {
             tokio::time::advance(passed * self.rate / 100).await;
             self.idle.notified().await;
         });
@@ -98,7 +104,7 @@ impl Scheduler {
     pub(crate) fn run_blocking_work(&mut self) {
         self.set_boot_time();
         let ((gate, opened), (reached, done)) = (mpsc::channel(), mpsc::channel());
-        self.runtime.spawn_blocking(move || {
+        self.runtime().spawn_blocking(move || {
             reached.send(()).unwrap();
             opened.recv().unwrap_err();
         });
@@ -109,7 +115,7 @@ impl Scheduler {
     /// Calls `look` with the clocks of this process. By any other clock, what it has just heard may be seconds old.
     pub(crate) fn with_clocks<T>(&self, look: impl FnOnce() -> T) -> T {
         self.set_boot_time();
-        let _entered = self.runtime.enter();
+        let _entered = self.runtime().enter();
         look()
     }
 
@@ -124,5 +130,7 @@ impl Drop for Scheduler {
     fn drop(&mut self) {
         // Otherwise it would run while the tasks are dropped.
         self.run_blocking_work();
+        // With the gate closed: blocking work that a dropped task leaves is discarded, as at a crash.
+        self.runtime.take().unwrap().shutdown_background();
     }
 }

@@ -95,7 +95,7 @@ impl StateStore {
         Ok(GroupStore {
             store: self.clone(),
             group,
-            recent: Mutex::new(Recent::at(Arc::clone(&tables).view().applied)),
+            recent: Mutex::new(Recent::at(Arc::clone(&tables).view().applied.clone())),
             tables: RwLock::new(tables),
             writer: Mutex::default(),
             compaction: Mutex::default(),

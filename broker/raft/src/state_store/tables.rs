@@ -40,7 +40,7 @@ pub(crate) struct Tables {
     /// Number of the generation, which is part of the name of the directory.
     pub(super) generation: u64,
     dir: PathBuf,
-    /// False before a received snapshot is installed, and after it is replaced. The directory then goes with this value.
+    /// False before a received snapshot is installed, and after it is replaced. The directory is then removed after this value is dropped.
     is_current: AtomicBool,
     /// Position in the tables; locked while a write becomes visible. Each checkpoint is followed by a [`View`] for its position alone,
     /// and reading that from the tables would fill the cache with blocks of tables that are soon removed.
@@ -50,11 +50,11 @@ pub(crate) struct Tables {
     /// Set once a write or a compaction has failed.
     has_failed: AtomicBool,
     /// Keeps the store open.
-    _store: StateStore,
+    store: StateStore,
 }
 
 impl Tables {
-    /// Opens or creates the tables in a directory. They are removed when they are dropped, unless `is_current`.
+    /// Opens or creates the tables in a directory. They are removed after they are dropped, unless `is_current`.
     pub(super) fn open(
         store: &StateStore,
         dir: PathBuf,
@@ -69,7 +69,7 @@ impl Tables {
         next.set(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
         let applied = Mutex::new(read_applied(&tree)?);
         let (is_current, compacting, has_failed) = (AtomicBool::new(is_current), Mutex::default(), false.into());
-        Ok(Self { tree, generation, dir, is_current, applied, compacting, has_failed, _store: store.clone() })
+        Ok(Self { tree, generation, dir, is_current, applied, compacting, has_failed, store: store.clone() })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -188,11 +188,33 @@ impl Tables {
 
 impl Drop for Tables {
     fn drop(&mut self) {
-        if !self.is_current.load(Ordering::Relaxed)
-            && let Err(error) = std::fs::remove_dir_all(&self.dir)
-        {
-            tracing::warn!(dir = %self.dir.display(), %error, "failed to remove unused rows; the next start removes them");
+        if self.is_current.load(Ordering::Relaxed) {
+            return;
         }
+        let (tree, dir, store) = (self.tree.clone(), self.dir.clone(), self.store.clone());
+        unlink_in_background(move || {
+            if let Err(error) = std::fs::remove_dir_all(&dir) {
+                tracing::warn!(dir = %dir.display(), %error, "failed to remove unused rows; the next start removes them");
+            }
+            drop((tree, store));
+        });
+    }
+}
+
+impl Drop for View {
+    fn drop(&mut self) {
+        // The tree removes the tables that were compacted meanwhile when their last reader is dropped.
+        let held = (std::mem::replace(&mut self.stored, Box::new(std::iter::empty())), self.tables.store.clone());
+        unlink_in_background(move || drop(held));
+    }
+}
+
+/// Removes files on a blocking thread, or at once outside a runtime. Tasks drop snapshots, also within openraft, and a large state has
+/// thousands of files.
+fn unlink_in_background(unlink: impl FnOnce() + Send + 'static) {
+    match tokio::runtime::Handle::try_current() {
+        Ok(runtime) => drop(runtime.spawn_blocking(unlink)),
+        Err(_) => unlink(),
     }
 }
 

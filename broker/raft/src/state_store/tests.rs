@@ -35,6 +35,28 @@ fn stored(group: &GroupStore) -> Vec<Row> {
     group.view().map(Result::unwrap).collect()
 }
 
+#[test]
+fn a_task_that_drops_a_snapshot_leaves_the_removal_of_its_files_to_a_blocking_thread() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path());
+    write(&group, 1, |rows| rows.put(b"k".to_vec(), b"v".to_vec()));
+    let (sent, received) = (group.view(), receive(&group, frames(&group)).unwrap());
+    group.tables().compact_all().unwrap();
+    let files = |view: &View| view.tables.dir().join("tables");
+    let folders = [files(&sent), files(&received)];
+    let count = || folders.each_ref().map(|folder| fs::read_dir(folder).map_or(0, Iterator::count));
+    let before = count();
+
+    let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || released.recv());
+    runtime.block_on(async { drop((sent, received)) });
+    assert_eq!(count(), before);
+    drop(release);
+    runtime.block_on(runtime.spawn_blocking(|| ())).unwrap();
+    assert_eq!(count(), [before[0] - 1, 0]);
+}
+
 fn frames(group: &GroupStore) -> Vec<Bytes> {
     Frames::new(GROUP, group.view()).map(Result::unwrap).collect()
 }
