@@ -28,6 +28,8 @@ impl InspectService {
     async fn add_affected(&self, review: &mut Review, username: &str) {
         let deadline = Instant::now() + SURVEY;
         for Surveyed { client_id, filters } in self.node.survey(username) {
+            // Each client can have thousands of filters.
+            tokio::task::yield_now().await;
             let filters = timeout_at(deadline, filters).await.ok().and_then(Result::ok);
             if filters.is_none_or(|filters| review.affects(Identity { username, client_id: &client_id }, &filters)) {
                 review.reply.affected_clients += 1;

@@ -35,6 +35,7 @@ mod start;
 mod state;
 mod tasks;
 mod transient;
+mod turn;
 mod window;
 
 pub use clock::simulate_clock;

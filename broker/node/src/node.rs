@@ -16,7 +16,7 @@ use tracing::{debug, info};
 use crate::lease::{Lease, Request};
 use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
 use crate::network::Network;
-use crate::publish::{Attempt, RetainedMessages, Router, message};
+use crate::publish::{Attempt, Fill, RetainedMessages, Router, message};
 use crate::session::{NodeSessions, Surveyed};
 use crate::shard::Memory;
 use crate::state::{MetaReplica, ShardReplica};
@@ -135,7 +135,7 @@ impl Node {
     /// Publishes a message of the broker itself at QoS 0. A node without a lease publishes nothing.
     pub fn announce(&self, topic: MqttStr, payload: Bytes) {
         if let Some(epoch) = self.lease.valid_epoch() {
-            drop(self.router.route(&message::of_broker(topic, payload), Attempt::First, epoch));
+            drop(self.router.route(&message::of_broker(topic, payload), Attempt::First, Fill::Window, epoch));
         }
     }
 

@@ -288,7 +288,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
 /// Starts the task of each shard's leader, which sleeps while another node leads the shard.
 fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal: &Fatal) {
     let wills = WillPublisher {
-        busy: tokio::sync::Mutex::default(),
+        turn: tokio::sync::Mutex::default(),
         router: node.router.clone(),
         retained: node.retained.clone(),
         lease: node.lease.clone(),

@@ -8,7 +8,7 @@ use covey_core::shard::Publication;
 use covey_mqtt::budget::Budget;
 
 /// Bytes of a window: as much as a shard's leader has in flight.
-const WINDOW_BYTES: usize = 8 << 20;
+pub(crate) const WINDOW_BYTES: usize = 8 << 20;
 /// Bytes that a waiting frame is charged besides its message.
 const FRAME_BYTES: usize = 256;
 

@@ -11,7 +11,7 @@ mod will;
 pub(crate) use pending_ack::PendingAck;
 pub(crate) use retained::{Pace, Reading, RetainedMessages};
 pub(crate) use retained_queue::Job;
-pub(crate) use route::{Attempt, Router, Unrouted};
+pub(crate) use route::{Attempt, Fill, Router, Unrouted};
 pub(crate) use will::WillPublisher;
 #[cfg(test)]
 pub(crate) use will::allow_for_receipts;

@@ -24,7 +24,7 @@ use crate::session::Registry;
 use crate::shard;
 use crate::state::MetaReplica;
 use crate::transient::{Outgoing, Peers};
-use crate::window::Dropped;
+use crate::window::{Dropped, WINDOW_BYTES};
 
 /// Reason why a message was sent to no receiver.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(crate) enum Unrouted {
     NoRoom(Budget),
 }
 
-/// Distinguishes a new message from one that may have been routed before, and from a will.
+/// Distinguishes a new message from one that may have been routed before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Attempt {
     /// Every receiver gets it.
@@ -43,9 +43,28 @@ pub(crate) enum Attempt {
     /// A client has repeated its QoS 2 publish. Shards send no copies at QoS 0: those bypass the log, which alone recognises
     /// a repetition ([MQTT-4.3.3-10]).
     Repeated,
-    /// Every receiver gets it, and it may fill a window to twice its size. So if publishers have filled the window of a receiver
-    /// that is down, the other receivers still get the will, and its device can connect again.
+}
+
+/// How far a message may fill the windows of its receivers. One that has no connection to wait with may exceed their size. So if
+/// publishers have filled the window of a receiver that is down, the other receivers still get it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fill {
+    /// A publish of an open connection.
+    Window,
+    /// A retained message that is stored when its connection ends, and the publishes before it.
+    Stored,
+    /// A will. The others leave it room.
     Will,
+}
+
+impl Fill {
+    fn bytes(self) -> usize {
+        match self {
+            Self::Window => WINDOW_BYTES,
+            Self::Stored => WINDOW_BYTES / 2 * 3,
+            Self::Will => WINDOW_BYTES * 2,
+        }
+    }
 }
 
 /// The shards and the other nodes that want a message, each with its highest QoS.
@@ -91,6 +110,20 @@ impl Router {
         qos > QoS::AtMostOnce && self.meta.state.read().matches(&name).values().any(|wanted| *wanted > QoS::AtMostOnce)
     }
 
+    /// Returns a full window for which the message would have to wait; `None` if there is none, or no lease to tell.
+    pub(crate) fn full_window_for(&self, message: &Message, epoch: NodeEpoch) -> Option<Budget> {
+        // Usually none is full, and then the message need not be matched twice.
+        let is_any_full =
+            || self.shards.iter().any(|shard| shard.window().is_exceeded()) || self.peers.has_full_window();
+        if message.qos == QoS::AtMostOnce || !is_any_full() {
+            return None;
+        }
+        match self.receivers(&Name::new(message.topic.clone()).ok()?, message.qos, Fill::Window, epoch) {
+            Err(Unrouted::NoRoom(window)) => Some(window),
+            Ok(_) | Err(Unrouted::NoLease) => None,
+        }
+    }
+
     /// Routes a message under an epoch.
     ///
     /// # Errors
@@ -99,10 +132,11 @@ impl Router {
         &self,
         message: &Publication,
         attempt: Attempt,
+        fill: Fill,
         epoch: NodeEpoch,
     ) -> Result<PendingAck, Unrouted> {
         let Ok(name) = message.topic.parse::<Name>() else { return Ok(PendingAck::default()) };
-        let receivers = self.receivers(&name, message.qos, attempt, epoch)?;
+        let receivers = self.receivers(&name, message.qos, fill, epoch)?;
         let mut pending = self.send(receivers, message, attempt, epoch);
         pending.note_transient(self.sessions.deliver(&name, message));
         Ok(pending)
@@ -120,7 +154,7 @@ impl Router {
     ) -> Result<PendingAck, Unrouted> {
         let mut pending = PendingAck::default();
         let Ok(name) = Name::new(message.topic.clone()) else { return Ok(pending) };
-        let receivers = self.receivers(&name, message.qos, Attempt::First, epoch)?;
+        let receivers = self.receivers(&name, message.qos, Fill::Window, epoch)?;
         if !receivers.shards.is_empty() || !receivers.peers.is_empty() {
             pending = self.send(receivers, &message::publication(message, publisher), Attempt::First, epoch);
         }
@@ -129,13 +163,7 @@ impl Router {
     }
 
     /// Returns the shards and nodes that want a message of this topic and QoS, if all of them have room for it.
-    fn receivers(
-        &self,
-        name: &Name,
-        published: QoS,
-        attempt: Attempt,
-        epoch: NodeEpoch,
-    ) -> Result<Receivers, Unrouted> {
+    fn receivers(&self, name: &Name, published: QoS, fill: Fill, epoch: NodeEpoch) -> Result<Receivers, Unrouted> {
         // Without a lease the routes and filters may be outdated.
         let matched = self.lease.throughout(epoch, || {
             let shards = self.meta.state.read().matches(name);
@@ -145,8 +173,9 @@ impl Router {
         let is_kept = |qos: QoS| qos.min(published) > QoS::AtMostOnce;
         let keeping = shards.iter().filter(|(_, qos)| is_kept(**qos)).filter_map(|(id, _)| self.shards.get(id.index()));
         let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
-        let is_full = if attempt == Attempt::Will { Budget::is_exhausted } else { Budget::is_exceeded };
-        if let Some(full) = keeping.map(|shard| shard.window()).chain(of_peers).find(|window| is_full(window)) {
+        if let Some(full) =
+            keeping.map(|shard| shard.window()).chain(of_peers).find(|window| window.used() > fill.bytes())
+        {
             return Err(Unrouted::NoRoom(full.clone()));
         }
         Ok(Receivers { shards, peers })

@@ -9,22 +9,20 @@ use covey_core::shard::{Once, Publication, Will};
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, oneshot};
-use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::message;
 use super::pending_ack::PendingAck;
 use super::retained::RetainedMessages;
-use super::route::{Attempt, Router, Unrouted};
+use super::route::{Attempt, Fill, Router, Unrouted};
 use crate::lease::Lease;
 use crate::transient::Peers;
+use crate::turn::Turn;
 
 /// Pause before a will is published again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Longest time that the next CONNECT of a device waits for the receivers of its will, which may be on a node that has died.
 const RECEIPT_PATIENCE: Duration = Duration::from_secs(1);
-/// Time of routing after which other tasks get their turn. One will can match thousands of filters.
-const TURN: Duration = Duration::from_millis(1);
 
 /// Returns whether the rules in force still allow a will. It must not block.
 pub type WillJudge = Arc<dyn Fn(&WillAuthor<'_>, &Will) -> bool + Send + Sync>;
@@ -58,8 +56,8 @@ pub(crate) struct WillPublisher {
     pub(crate) lease: Arc<Lease>,
     /// Asked about each will that names its author.
     pub(crate) judge: WillJudge,
-    /// Time that routing has taken since it last yielded. A leader polls all its wills in one go, unless they wait for this lock.
-    pub(crate) busy: Mutex<Duration>,
+    /// Time of routing. A leader polls all its wills in one go, unless they wait for this lock.
+    pub(crate) turn: Mutex<Turn>,
 }
 
 impl std::fmt::Debug for WillPublisher {
@@ -131,7 +129,7 @@ impl WillPublisher {
             publication.retained_index = Some(self.retain(&publication, is_empty, epoch).await?);
         }
         loop {
-            match in_turn(&self.busy, || self.router.route(&publication, Attempt::Will, epoch)).await {
+            match in_turn(&self.turn, || self.router.route(&publication, Attempt::First, Fill::Will, epoch)).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,
@@ -152,16 +150,9 @@ impl WillPublisher {
     }
 }
 
-/// Does a piece of work, and yields before it if the pieces since the last yield have taken a [`TURN`].
-async fn in_turn<T>(busy: &Mutex<Duration>, work: impl FnOnce() -> T) -> T {
-    let mut busy = busy.lock().await;
-    if *busy >= TURN {
-        tokio::task::yield_now().await;
-        *busy = Duration::ZERO;
-    }
-    let (began, done) = (Instant::now(), work());
-    *busy += began.elapsed();
-    done
+/// Does a piece of work in a turn that all wills share.
+async fn in_turn<T>(turn: &Mutex<Turn>, work: impl FnOnce() -> T) -> T {
+    turn.lock().await.run(work).await
 }
 
 /// Sleeps for [`RECEIPT_PATIENCE`], unless no stream is open to a node whose transient sessions subscribe to the topic. After the
@@ -177,6 +168,7 @@ mod tests {
     use covey_mqtt::session::Message;
 
     use super::*;
+    use crate::turn::TURN;
 
     fn future_size<'a, F>(_: impl Fn(&'a WillPublisher, &'a str, &'a Will, NodeEpoch) -> F) -> usize {
         size_of::<F>()

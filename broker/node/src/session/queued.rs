@@ -5,7 +5,7 @@ use covey_codec::{PacketId, QoS};
 use covey_core::retained::{self, Refusal};
 use covey_core::shard::{Once, Operation, Outcome, Publication};
 use covey_mqtt::budget::Budget;
-use covey_mqtt::session::Close;
+use covey_mqtt::session::{Close, Message};
 use covey_types::OwnerEpoch;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
@@ -17,7 +17,8 @@ use super::publish_queue::{QueuedPublish, Reservation, Routed};
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
 use crate::membership::FormatLevel;
-use crate::publish::{Attempt, PendingAck, Unrouted, message};
+use crate::publish::{Attempt, Fill, PendingAck, Unrouted, message};
+use crate::turn::Turn;
 
 /// Most publishes of a session whose commits overlap.
 const MAX_TOGETHER: usize = 64;
@@ -32,8 +33,14 @@ struct Committed {
     routed: oneshot::Sender<Routed>,
 }
 
-/// Commits in progress, oldest first. `None` if the epoch ended.
-type Commits = FuturesOrdered<BoxFuture<'static, Option<Committed>>>;
+/// The publishes that have left the queue and are not routed yet.
+#[derive(Default)]
+struct Commits {
+    /// Their commits, oldest first. `None` if the epoch ended, the session is lost or the store failed.
+    running: FuturesOrdered<BoxFuture<'static, Option<Committed>>>,
+    /// Time of routing. Most publishes need no commit, so nothing else makes their task yield.
+    turn: Turn,
+}
 
 impl NodeSession {
     /// Routes the waiting publishes until there are none, the epoch ends, the next one must not overtake a refused one, or the
@@ -47,10 +54,10 @@ impl NodeSession {
 
     /// Returns `None` if publishes are left.
     async fn route_while_leased(&self) -> Option<()> {
-        let mut commits = Commits::new();
+        let mut commits = Commits::default();
         let mut has_qos2 = false;
         loop {
-            let next = if commits.len() < MAX_TOGETHER { self.queue.lock().pop() } else { None };
+            let next = if commits.running.len() < MAX_TOGETHER { self.queue.lock().pop() } else { None };
             if let Some(publish) = next {
                 let is_alone = publish.is_alone();
                 // A retained message is not stored while a shard may hold up the publishes before it.
@@ -69,25 +76,25 @@ impl NodeSession {
                 }
                 let is_in_turn =
                     !publish.message.retain || self.until_storable(&publish.message.topic, &mut commits).await?;
-                if !is_in_turn || self.until_leased().await.is_none() {
+                if !is_in_turn || !self.until_admitted(&publish.message, &mut commits).await? {
                     self.queue.lock().put_back(publish);
                     // Those before it may be stored already, and then subscribers have to get them too.
                     self.route_all(&mut commits).await;
                     return None;
                 }
-                commits.push_back(self.commit(publish));
+                commits.running.push_back(self.commit(publish));
                 if is_alone {
                     self.route_all(&mut commits).await?;
                 }
-            } else if let Some(committed) = commits.next().await {
-                self.route_committed(committed?).await?;
+            } else if let Some(committed) = commits.running.next().await {
+                self.route_committed(committed?, &mut commits.turn).await?;
             } else if self.queue.lock().end() {
                 return Some(());
             }
         }
     }
 
-    /// Waits until the receivers have the session's former retained message of the topic, and until the retained group has room.
+    /// Waits until the receivers have the session's former retained message of the topic.
     ///
     /// Returns `false` if the connection breaks while receipts are missing. The client may have published a newer message
     /// elsewhere by now, and its will is due. Also returns `false` for a topic that is [refused](super::retaining::Retaining::refused).
@@ -100,32 +107,44 @@ impl NodeSession {
             tokio::select! {
                 biased;
                 _ = self.until_ended() => break,
-                committed = commits.next() => self.route_committed(committed??).await?,
+                committed = commits.running.next() => self.route_committed(committed??, &mut commits.turn).await?,
             }
         }
         let receipts = self.queue.lock().retaining.receipts(topic);
-        let is_in_turn = match receipts {
-            Some(mut receipts) => loop {
-                tokio::select! {
-                    biased;
-                    _ = &mut receipts => break true,
-                    has_disconnected = self.until_ended() => break has_disconnected,
-                    // The publishes between the two do not wait for these receipts.
-                    Some(committed) = commits.next() => self.route_committed(committed?).await?,
-                }
-                // Routing can wait for the lease. Receipts that have come since do not show that they came before the end.
-                if self.queue.lock().retaining.has_disconnected == Some(false) {
-                    break false;
-                }
-            },
-            None => true,
-        };
-        if is_in_turn && self.context.retained.window().is_exceeded() {
-            // The publishes before it need no room there.
-            self.route_all(commits).await?;
-            self.until_room(self.context.retained.window()).await?;
+        let Some(mut receipts) = receipts else { return Some(true) };
+        loop {
+            tokio::select! {
+                biased;
+                _ = &mut receipts => return Some(true),
+                has_disconnected = self.until_ended() => return Some(has_disconnected),
+                // The publishes between the two do not wait for these receipts.
+                Some(committed) = commits.running.next() => self.route_committed(committed?, &mut commits.turn).await?,
+            }
+            // Routing can wait for the lease. Receipts that have come since do not show that they came before the end.
+            if self.queue.lock().retaining.has_disconnected == Some(false) {
+                return Some(false);
+            }
         }
-        Some(is_in_turn)
+    }
+
+    /// Waits until the receivers of a publish have room, the retained group included, and for the lease. So no retained message is stored
+    /// while it, or a publish before it, is known to wait.
+    ///
+    /// Returns `false` if the connection or the epoch ends first, and `None` if an earlier publish was dropped: no later one may be routed then.
+    async fn until_admitted(&self, message: &Message, commits: &mut Commits) -> Option<bool> {
+        let full_window = || {
+            let of_retained =
+                Some(self.context.retained.window()).filter(|window| message.retain && window.is_exceeded());
+            of_retained.cloned().or_else(|| self.context.router.full_window_for(message, self.local.epoch))
+        };
+        while let Some(window) = full_window() {
+            // The publishes before it may need no room there.
+            self.route_all(commits).await?;
+            if self.until_room(&window).await.is_none() {
+                return Some(false);
+            }
+        }
+        Some(self.until_leased().await.is_some())
     }
 
     /// Waits for the end of the connection, and returns whether that was a normal DISCONNECT.
@@ -140,29 +159,36 @@ impl NodeSession {
     }
 
     async fn route_all(&self, commits: &mut Commits) -> Option<()> {
-        while let Some(committed) = commits.next().await {
-            self.route_committed(committed?).await?;
+        while let Some(committed) = commits.running.next().await {
+            self.route_committed(committed?, &mut commits.turn).await?;
         }
         Some(())
     }
 
     /// Routes a publish and answers its sender.
-    async fn route_committed(&self, committed: Committed) -> Option<()> {
+    async fn route_committed(&self, committed: Committed, turn: &mut Turn) -> Option<()> {
+        let mut fill = Fill::Window;
         let routed = match committed.publish {
             Ok((publication, attempt, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
-                match self.context.router.route(&publication, attempt, self.local.epoch) {
+                match turn.run(|| self.context.router.route(&publication, attempt, fill, self.local.epoch)).await {
                     Ok(mut pending) => {
                         if attempt == Attempt::Repeated {
                             self.guard_against_earlier_copies(&mut pending, publication.once);
                         }
                         match retaining {
-                            Some(retaining) => break Routed::Retained(retaining.share(pending), retaining),
+                            Some(mut retaining) => break Routed::Retained(retaining.share(pending), retaining),
                             None => break Routed::Pending(pending),
                         }
                     }
                     Err(Unrouted::NoLease) => {}
-                    Err(Unrouted::NoRoom(window)) => self.until_room(&window).await?,
+                    Err(Unrouted::NoRoom(window)) if self.until_room(&window).await.is_some() => {}
+                    // The connection has ended. New subscribers will get a message that is being stored, so present ones have to get it
+                    // too, and behind the publishes before it.
+                    Err(Unrouted::NoRoom(_)) if fill == Fill::Window && self.queue.lock().retaining.has_unrouted() => {
+                        fill = Fill::Stored;
+                    }
+                    Err(Unrouted::NoRoom(_)) => return None,
                 }
             },
             Err(routed) => routed,

@@ -20,6 +20,9 @@ use crate::publish::{RetainedMessages, message};
 use crate::shard::{Acknowledgement, DeliverySink, FromShard, SharedDelivery};
 use crate::transient::Filters;
 
+/// Number of locks over which the exactly-once keys are spread, so that threads seldom wait for each other.
+const KEY_LOCKS: usize = 32;
+
 /// All sessions here.
 pub(crate) struct Registry {
     /// Subscriptions of the transient sessions.
@@ -32,6 +35,8 @@ pub(crate) struct Registry {
     sessions: Mutex<Sessions>,
     /// Exactly-once state of messages for transient sessions.
     seen: Mutex<Seen>,
+    /// By the hash of an exactly-once key: locked while a message with that key is delivered.
+    key_locks: [Mutex<()>; KEY_LOCKS],
     /// Counts the bytes that connections hold.
     budget: Budget,
 }
@@ -96,7 +101,8 @@ impl Registry {
         observer: Arc<dyn Observer>,
         budget: Budget,
     ) -> Arc<Self> {
-        Arc::new(Self { filters, retained, observer, sessions: Mutex::default(), seen: Mutex::default(), budget })
+        let (sessions, seen, key_locks) = Default::default();
+        Arc::new(Self { filters, retained, observer, sessions, seen, key_locks, budget })
     }
 
     /// Registers a session. If two connections have the same client id, the one with the older owner epoch is closed.
@@ -213,6 +219,9 @@ impl Registry {
     ) -> u32 {
         let own = publisher.and_then(|client| Some(self.sessions.lock().clients.get(client)?.connection));
         let matches = self.filters.matches(name, |connection| own == Some(connection));
+        // Held to the end. Otherwise another thread could skip a repetition of this message and deliver the next one before it.
+        let key_lock = |once: &Once| self.key_locks.get(crc32c::crc32c(once.key.as_bytes()) as usize % KEY_LOCKS);
+        let _delivering = once.and_then(key_lock).map(Mutex::lock);
         if let Some(once) = once {
             // The filters of a session that has ended match until they are swept.
             let is_matched = matches.keys().any(|connection| self.sessions.lock().connections.contains_key(connection));

@@ -27,6 +27,8 @@ pub(super) struct Retaining {
     pub(super) refused: BTreeSet<Box<str>>,
     /// Number of the last publish.
     last: u64,
+    /// Number of the publishes that are not routed. After the end of the connection a topic can have several.
+    unrouted: usize,
     /// Set at the end of the connection: `true` after a normal DISCONNECT.
     pub(super) has_disconnected: Option<bool>,
 }
@@ -35,6 +37,11 @@ impl Retaining {
     /// Returns whether the topic has such a publish that is not routed yet.
     pub(super) fn is_storing(&self, topic: &str) -> bool {
         self.topics.get(topic).is_some_and(|(_, receipts)| receipts.is_none())
+    }
+
+    /// Returns whether any retained publish is being stored, or is stored and not routed yet.
+    pub(super) fn has_unrouted(&self) -> bool {
+        self.unrouted > 0
     }
 
     /// Returns the receipts of the topic's publish; `None` if there is none, or if it is not routed yet.
@@ -49,6 +56,7 @@ pub(super) struct RetainingGuard {
     queue: Arc<Mutex<PublishQueue>>,
     topic: Arc<str>,
     number: u64,
+    is_routed: bool,
 }
 
 impl RetainingGuard {
@@ -57,21 +65,25 @@ impl RetainingGuard {
         let topic = Arc::<str>::from(topic);
         let retaining = &mut queue.lock().retaining;
         retaining.last += 1;
+        retaining.unrouted += 1;
         retaining.topics.insert(topic.clone(), (retaining.last, None));
-        Self { queue: queue.clone(), topic, number: retaining.last }
+        Self { queue: queue.clone(), topic, number: retaining.last, is_routed: false }
     }
 
     /// Notes that the publish is routed, and returns its receipts.
-    pub(super) fn share(&self, pending: PendingAck) -> Receipts {
+    pub(super) fn share(&mut self, pending: PendingAck) -> Receipts {
         let receipts = pending.outcome().boxed().shared();
-        self.queue.lock().retaining.topics.insert(self.topic.clone(), (self.number, Some(receipts.clone())));
+        let retaining = &mut self.queue.lock().retaining;
+        retaining.unrouted -= usize::from(!std::mem::replace(&mut self.is_routed, true));
+        retaining.topics.insert(self.topic.clone(), (self.number, Some(receipts.clone())));
         receipts
     }
 }
 
 impl Drop for RetainingGuard {
     fn drop(&mut self) {
-        let topics = &mut self.queue.lock().retaining.topics;
+        let Retaining { topics, unrouted, .. } = &mut self.queue.lock().retaining;
+        *unrouted -= usize::from(!self.is_routed);
         if topics.get(&self.topic).is_some_and(|(number, _)| *number == self.number) {
             topics.remove(&self.topic);
         }
@@ -83,9 +95,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_publish_counts_as_unrouted_whatever_happens_to_the_others_of_its_topic() {
+        let queue = Arc::default();
+        let [mut routed, waiting, refused] = [(); 3].map(|()| RetainingGuard::new(&queue, "a"));
+        drop((routed.share(PendingAck::default()), refused, routed));
+        assert!(queue.lock().retaining.has_unrouted());
+        drop(waiting);
+        assert!(!queue.lock().retaining.has_unrouted());
+    }
+
+    #[test]
     fn a_late_answer_does_not_forget_the_next_publish_of_the_topic() {
         let queue = Arc::default();
-        let first = RetainingGuard::new(&queue, "a");
+        let mut first = RetainingGuard::new(&queue, "a");
         drop(first.share(PendingAck::default()));
         assert!(queue.lock().retaining.receipts("a").is_some());
         let second = RetainingGuard::new(&queue, "a");

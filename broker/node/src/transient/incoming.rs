@@ -15,6 +15,7 @@ use tracing::debug;
 use super::filters::Filters;
 use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::frame;
+use crate::turn::Turn;
 use covey_contract::proto::Frame;
 
 /// Bytes of QoS 0 messages after which the sender gets an answer. Its pings wait behind these messages, which have no receipt, so
@@ -128,7 +129,7 @@ impl Incoming {
             streams.accepted
         };
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
-        let mut unanswered = 0;
+        let (mut unanswered, mut turn) = (0, Turn::default());
         while let Some(frame) = frames.next().await {
             // Megabytes may have arrived, and connections must have their turn to send them on.
             tokio::task::coop::consume_budget().await;
@@ -137,11 +138,11 @@ impl Incoming {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
                     let number = numbered.number;
-                    let matched = self.receive(node, epoch, *numbered, over)?;
+                    let matched = turn.run(|| self.receive(node, epoch, *numbered, over)).await?;
                     answer(&out, &FromTransient::Receipt { number, matched })?;
                 }
                 ToTransient::Qos0(message) => {
-                    self.receive_qos0(&streams, stream, message)?;
+                    turn.run(|| self.receive_qos0(&streams, stream, message)).await?;
                     unanswered += frame.data.len();
                     if unanswered >= ANSWER_EVERY_BYTES {
                         unanswered = 0;

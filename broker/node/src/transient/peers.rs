@@ -93,6 +93,11 @@ impl Peers {
         peers.values().filter_map(|(peer, _)| peer.wants(name).map(|qos| (peer.clone(), qos))).collect()
     }
 
+    /// Returns whether the window of any node is full.
+    pub(crate) fn has_full_window(&self) -> bool {
+        self.others.read().values().any(|(peer, _)| peer.window().is_exceeded())
+    }
+
     /// Returns the nodes that have sent a frame within the time.
     pub(crate) fn heard(&self, within: Duration) -> Vec<NodeId> {
         let peers = self.others.read();

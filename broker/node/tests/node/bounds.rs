@@ -8,6 +8,7 @@ use covey_node::DurableTotals;
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
 
+use crate::one_shard::single_node;
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
 pub(crate) const ENDED: Ended = Ended { drop_will: true, expiry: None };
@@ -101,6 +102,39 @@ async fn a_shard_without_a_majority_holds_one_window_however_often_publishers_co
         before += 1;
     }
     assert_eq!(before, WINDOW);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_message_whose_connection_ends_at_a_full_window_is_stored_only_if_it_is_routed() {
+    let mut cluster = TestCluster::formed(5).await;
+    cluster.settled().await;
+    let (stopped, sound, here) = majority_of_first_shard(&cluster);
+    let worker = cluster.admitted(here, &clients_of(0, "worker").next().unwrap()).await;
+    worker.session.subscribe(vec![filter("down")]).await;
+    let mut ids = clients_of(sound, "client");
+    let mut connect = async || cluster.admit(here, request(&ids.next().unwrap(), 0)).await;
+    let (mut watcher, early, late) = (connect().await, connect().await, connect().await);
+    watcher.session.subscribe(vec![filter("state")]).await;
+    for ordinal in &stopped {
+        cluster.stop(*ordinal).await;
+    }
+    let retained = |topic| Message { retain: true, ..message(topic, "on") };
+    let stored = || cluster.node(here).retained_size().0;
+
+    // All wait behind the SUBSCRIBE, so the retained message is stored before the small ones have filled the window.
+    let unanswered = early.session.subscribe(vec![filter("unused")]);
+    (1..WINDOW).for_each(|_| drop(early.session.publish(large("down", QoS::AtLeastOnce), None)));
+    (0..30).for_each(|_| drop(early.session.publish(message("down", &"x".repeat(15_000)), None)));
+    drop((early.session.publish(retained("state"), None), unanswered));
+    until("it is stored", || stored() == 1).await;
+    drop(late.session.publish(retained("down"), None));
+    for connected in [early, late] {
+        connected.session.end(ENDED);
+    }
+    assert_eq!(receive(&mut watcher).await.0, "on");
+    within("a later commit", watcher.session.publish(retained("later"), None)).await;
+    until("that is applied", || stored() > 1).await;
+    assert_eq!(stored(), 2, "the window was full when the other one came");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -285,4 +319,26 @@ async fn a_request_with_thousands_of_filters_gets_their_codes_in_order() {
     let filters = (1..2500).map(|number| wanted(number).filter).collect();
     let codes = within("an UNSUBACK", worker.session.unsubscribe(filters)).await;
     assert_eq!(codes, [vec![ReasonCode::Success; 2399], vec![ReasonCode::NoSubscriptionExisted; 100]].concat());
+}
+
+/// On one thread, so that the test runs only when the task that routes has yielded.
+#[tokio::test]
+async fn other_tasks_run_while_the_queued_publishes_of_a_session_reach_many_subscribers() {
+    let cluster = single_node().await;
+    let mut subscribers = Vec::new();
+    for number in 0..100 {
+        let subscriber = cluster.connect(0, &format!("subscriber-{number}"), 0).await;
+        subscriber.session.subscribe(vec![filter("news")]).await;
+        subscribers.push(subscriber);
+    }
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    let unanswered = publisher.session.subscribe(vec![filter("unused")]);
+    (0..900)
+        .for_each(|_| publisher.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message("news", "") }));
+    drop(unanswered);
+    while subscribers[0].events.waiting() == 0 {
+        tokio::task::yield_now().await;
+    }
+    assert!(subscribers[0].events.waiting() < 900);
+    until("all have arrived", || subscribers[0].events.waiting() == 900).await;
 }

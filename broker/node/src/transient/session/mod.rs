@@ -2,6 +2,7 @@
 //! with the connection. Methods do not send; they return the events for the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use covey_codec::{MqttStr, PacketId};
 use covey_core::shard::Publication;
@@ -19,6 +20,8 @@ use crate::session::{Full, Queue};
 const LIVE_COPIES: usize = 1000;
 /// Most bytes of those topics.
 const LIVE_COPY_BYTES: usize = 1 << 20;
+/// Most filters with which a live copy is compared. A session in which more await retained messages notes every copy.
+const COMPARED_FILTERS: usize = 8;
 /// Requests for retained messages above which a repeated SUBSCRIBE joins the one before it.
 const MAX_REQUESTS: usize = 1000;
 /// Bytes of memory that a request or a live copy takes, besides its text.
@@ -97,20 +100,25 @@ pub(crate) enum Admission {
 #[derive(Debug, Default)]
 struct LiveCopies {
     /// By topic: the highest retained index, and the number of the last request before that copy.
-    topics: BTreeMap<Box<str>, (u64, u64)>,
+    topics: BTreeMap<Arc<str>, (u64, u64)>,
+    /// The same topics, the one with the oldest copy first.
+    by_age: BTreeSet<(u64, Arc<str>)>,
     /// Bytes of the topics.
     bytes: usize,
 }
 
 impl LiveCopies {
     fn note(&mut self, topic: &str, index: u64, last_request: u64) {
-        let known = self.topics.entry(topic.into()).or_insert_with(|| {
+        let (topic, known) = self.topics.remove_entry(topic).unwrap_or_else(|| {
             self.bytes += topic.len();
-            (0, 0)
+            (topic.into(), (0, 0))
         });
-        *known = (*known).max((index, last_request));
+        let newest = known.max((index, last_request));
+        self.by_age.remove(&(known.0, topic.clone()));
+        self.by_age.insert((newest.0, topic.clone()));
+        self.topics.insert(topic, newest);
         while (self.topics.len() > LIVE_COPIES || self.bytes > LIVE_COPY_BYTES)
-            && let Some(oldest) = self.topics.iter().min_by_key(|(_, known)| **known).map(|(topic, _)| topic.clone())
+            && let Some((_, oldest)) = self.by_age.pop_first()
         {
             self.bytes -= oldest.len();
             self.topics.remove(&oldest);
@@ -119,7 +127,7 @@ impl LiveCopies {
 
     /// Returns whether a live copy of the topic was delivered since the request that is as new as the message.
     fn replaces(&self, request: &Request, found: &Publication) -> bool {
-        let known = self.topics.get(&found.topic);
+        let known = self.topics.get(&*found.topic);
         known.is_some_and(|(index, before)| Some(*index) >= found.retained_index && *before >= request.number)
     }
 }
@@ -292,7 +300,8 @@ impl TransientSession {
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
     pub(crate) fn note_live_copy(&mut self, name: &SplitName<'_>, index: u64) {
-        if self.awaiting.keys().any(|filter| name.is_matched_by(filter.as_bytes())) {
+        let mut filters = self.awaiting.keys();
+        if filters.len() > COMPARED_FILTERS || filters.any(|filter| name.is_matched_by(filter.as_bytes())) {
             self.live.note(name.as_str(), index, self.last_request);
             self.charge_records();
         }

@@ -62,6 +62,19 @@ fn an_older_retained_copy_never_follows_a_newer_live_one() {
 }
 
 #[test]
+fn a_live_copy_is_noted_without_a_look_at_many_filters() {
+    let (mut session, _, request) = subscribed(&Filters::new(u64::MAX), "a");
+    let mut is_noted_beside = |filters, index| {
+        for number in 1..filters {
+            session.await_retained(&wanted(&format!("{number}")), format!("{number}").parse().unwrap());
+        }
+        session.note_live_copy(&SplitName::new(&"unmatched".parse().unwrap()), index);
+        session.admit_retained(&request, &retained("unmatched", index)) == Admission::Outdated
+    };
+    assert_eq!([is_noted_beside(8, 1), is_noted_beside(9, 2)], [false, true]);
+}
+
+#[test]
 fn live_copies_are_bounded_in_bytes() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "#");
