@@ -196,7 +196,7 @@ impl Parts {
         let router = Arc::new(Router {
             meta: states.meta.clone(),
             shards: ShardId::all(config.cluster.shards)
-                .map(|shard| ShardClient::new(shard, id, format_level.clone()))
+                .map(|shard| ShardClient::new(shard, id, format_level.clone(), config.mqtt.max_packet_size as usize))
                 .collect(),
             peers: Peers::new(id, states.meta.clone()),
             sessions: registry.clone(),

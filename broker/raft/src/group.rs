@@ -54,6 +54,8 @@ pub(super) struct Group {
     pub(super) resigned: watch::Sender<Option<u64>>,
     /// When a snapshot last did not fit into the volume.
     pub(super) lacked_room: Mutex<Option<Instant>>,
+    /// When the log last said that a snapshot has failed for another reason.
+    pub(super) warned_of_snapshot: Mutex<Option<Instant>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
     /// The longest election timeout.
@@ -189,6 +191,7 @@ impl Group {
             leadership,
             resigned,
             lacked_room: Mutex::default(),
+            warned_of_snapshot: Mutex::default(),
             heard,
             election_max,
             marks,

@@ -67,7 +67,7 @@ use retention::Volume;
 use state_store::StateStore;
 
 pub use leadership::{unless_replaced, until_replaced};
-pub use network::MAX_MESSAGE;
+pub use network::{MAX_MESSAGE, transfer_time};
 pub use proposals::Pipeline;
 pub use recovery::take_over;
 pub use rows::Rows;

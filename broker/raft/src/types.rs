@@ -33,8 +33,10 @@ impl fmt::Display for Member {
 /// Traffic class. Each class has its own connection to a peer, to avoid head-of-line blocking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Purpose {
-    /// Votes, heartbeats, log entries.
+    /// Votes and heartbeats, whose late answer costs a leadership.
     Raft,
+    /// Log entries.
+    Entries,
     /// Forwarded proposals, reads, messages, leases.
     Data,
     Snapshot,
@@ -43,7 +45,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    pub const ALL: [Self; 4] = [Self::Raft, Self::Data, Self::Snapshot, Self::Watch];
+    pub const ALL: [Self; 5] = [Self::Raft, Self::Entries, Self::Data, Self::Snapshot, Self::Watch];
 }
 
 /// Why no connection to a peer could be made.

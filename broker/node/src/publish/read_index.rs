@@ -7,12 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
 
 /// Pause after a request that no leader has answered.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time after which a reader whose index is not applied asks again.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// Time after which a reader that still waits logs a warning, and between two of those.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Lets readers that wait at the same time share one request. A SUBSCRIBE has a reader for each of its filters, and a request costs
 /// a round of heartbeats.
@@ -48,8 +51,16 @@ where
     A: Future<Output = Option<u64>>,
     W: Future,
 {
-    let mut lowest = None;
+    let (mut lowest, mut warn_at) = (None, Instant::now() + WARNING_INTERVAL);
     loop {
+        if Instant::now() >= warn_at {
+            warn_at = Instant::now() + WARNING_INTERVAL;
+            warn!(
+                index = lowest,
+                "new subscriptions get no retained messages, because the retained group has no leader or this node's \
+                 replica of it is behind"
+            );
+        }
         lowest = lowest.into_iter().chain(ask().await).min();
         match lowest {
             Some(index) if timeout(PATIENCE, apply(index)).await.is_ok() => return index,
@@ -65,7 +76,7 @@ mod tests {
     use std::future::ready;
 
     use futures::future::join_all;
-    use tokio::time::{Instant, sleep_until};
+    use tokio::time::sleep_until;
 
     use super::*;
 

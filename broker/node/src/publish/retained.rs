@@ -24,7 +24,7 @@ use crate::membership::FormatLevel;
 use crate::state::RetainedReplica;
 use crate::window;
 
-/// Timeout of a proposal: the leader may have lost its majority, so the next one is asked. Repetitions are
+/// Timeout of a proposal, plus the time for its bytes: the leader may have lost its majority, so the next one is asked. Repetitions are
 /// deduplicated.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a batch is proposed again.
@@ -333,8 +333,9 @@ impl RetainedMessages {
         while !shutdown.is_cancelled() && self.numbers.lock().0 == Some(epoch) {
             let writes: Vec<Write> = batch.iter().map(|job| job.write.clone()).collect();
             let entry = self.entry(writes);
+            let limit = PROPOSE_TIMEOUT + covey_raft::transfer_time(entry.len());
             let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry);
-            if let Ok(Ok(response)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await {
+            if let Ok(Ok(response)) = tokio::time::timeout(limit, proposed).await {
                 let outcomes: Vec<Outcome> = postcard::from_bytes(&response.bytes).unwrap_or_default();
                 for (Job { answer, .. }, outcome) in batch.into_iter().zip(outcomes) {
                     // Live copies of a repetition must not count as newer than what was stored in between.

@@ -20,8 +20,8 @@ use crate::channel::tell;
 use crate::frame;
 use crate::memory_use::MemoryUse;
 
-/// Bytes of filters from which a frame is full. As many as possible, since earlier versions read a single frame only.
-const MAX_FRAME_BYTES: usize = covey_raft::MAX_MESSAGE - (128 << 10);
+/// Bytes of filters from which a frame is full. The follower reopens a stream on which no whole frame arrives for some seconds.
+const MAX_FRAME_BYTES: usize = 256 << 10;
 /// Bytes that a change is charged besides its frame.
 const CHANGE_BYTES: usize = 128;
 /// Charged bytes of subscriptions of ended sessions that are removed before other tasks have their turn: about 450 short ones.

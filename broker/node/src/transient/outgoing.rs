@@ -22,6 +22,7 @@ use tonic::Status;
 use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::channel::{reply, tell};
 use crate::frame;
+use crate::turn::Turn;
 use crate::window::{self, Dropped};
 
 /// Timeout of a connection attempt.
@@ -82,6 +83,9 @@ struct State {
     syncs: BTreeMap<u64, oneshot::Sender<()>>,
     /// Time of the last frame from the other node; `None` before the first.
     heard: Option<Instant>,
+    /// Number of the streams that have brought some of the filters since one has brought all. The other node counts as heard during the
+    /// first of them, however long it takes, but not if they keep breaking.
+    partial_streams: u32,
 }
 
 /// Filters of the other node, each with its highest QoS.
@@ -191,7 +195,8 @@ impl Outgoing {
     /// Returns whether the other node has sent a frame within the time.
     pub(crate) fn is_heard(&self, within: Duration) -> bool {
         let state = self.state.lock();
-        state.link.is_some() && state.heard.is_some_and(|heard| heard.elapsed() < within)
+        (state.link.is_some() || state.partial_streams == 1)
+            && state.heard.is_some_and(|heard| heard.elapsed() < within)
     }
 
     /// Drops the kept messages without an answer, because this node's epoch is over. The other node's sessions live on and
@@ -206,9 +211,11 @@ impl Outgoing {
         // One lock for the check and the change, or the first frame of the node's next epoch could come in between.
         let mut state = self.state.lock();
         if member.removed || state.epochs.theirs.is_some_and(|theirs| member.ended >= Some(theirs)) {
-            *self.filters.write() = View::default();
+            let former = std::mem::take(&mut *self.filters.write());
             state.begin(Epochs::default());
             state.link = None;
+            // In this order, because publishes wait for the lock.
+            drop((state, former));
         }
     }
 
@@ -232,7 +239,7 @@ impl Outgoing {
         let mut tick = tokio::time::interval(ping);
         let (opened, patience) = (Instant::now(), STREAM_STALL_TIMEOUT.max(ping * 3));
         // The filters are not used before all parts have come: this node may hold a lease and match publishes meanwhile.
-        let mut parts = Vec::new();
+        let (mut view, mut turn, mut has_parts) = (View::default(), Turn::default(), false);
         loop {
             let frame = tokio::select! {
                 frame = stream.from.next() => frame.ok_or_else(|| Status::cancelled("the stream ended"))??,
@@ -246,14 +253,18 @@ impl Outgoing {
             };
             self.state.lock().heard = Some(Instant::now());
             match frame::decode(&frame)? {
-                FromTransient::StatePart(filters) => parts.extend(filters),
-                FromTransient::State { epoch: theirs, change, mut filters, received } => {
-                    filters.extend(std::mem::take(&mut parts));
-                    self.on_state(Epochs { ours: Some(epoch), theirs }, filters, received, &stream.to);
+                FromTransient::StatePart(filters) => {
+                    self.state.lock().partial_streams += u32::from(!std::mem::replace(&mut has_parts, true));
+                    view.add_all(&filters, &mut turn).await;
+                }
+                FromTransient::State { epoch: theirs, change, filters, received } => {
+                    view.add_all(&filters, &mut turn).await;
+                    let epochs = Epochs { ours: Some(epoch), theirs };
+                    self.on_state(epochs, std::mem::take(&mut view), received, &stream.to);
                     stream.to.send(frame::encode(&ToTransient::Known(change))).map_err(closed)?;
                 }
                 FromTransient::Change { change, filter, qos } => {
-                    self.on_change(&filter, qos);
+                    turn.run(|| self.on_change(&filter, qos)).await;
                     stream.to.send(frame::encode(&ToTransient::Known(change))).map_err(closed)?;
                 }
                 FromTransient::Receipt { number, matched } => self.state.lock().on_receipt(number, matched),
@@ -267,20 +278,11 @@ impl Outgoing {
         }
     }
 
-    /// Handles the first frame of a stream: takes over the filters and resends messages without a receipt, in order.
-    fn on_state(
-        &self,
-        epochs: Epochs,
-        filters: Vec<(Box<str>, QoS)>,
-        received: u64,
-        to: &mpsc::UnboundedSender<Frame>,
-    ) {
-        let mut view = View::default();
-        for (filter, qos) in filters {
-            view.change(&filter, Some(qos));
-        }
+    /// Handles [`FromTransient::State`]: takes over the filters and resends messages without a receipt, in order.
+    fn on_state(&self, epochs: Epochs, mut view: View, received: u64, to: &mpsc::UnboundedSender<Frame>) {
         let mut state = self.state.lock();
-        *self.filters.write() = view;
+        // The former filters are dropped last, outside the locks.
+        std::mem::swap(&mut *self.filters.write(), &mut view);
         if state.epochs != epochs {
             state.begin(epochs);
         }
@@ -289,7 +291,7 @@ impl Outgoing {
             let numbered = Numbered { number: *number, message: message.clone() };
             tell(to, frame::encode(&ToTransient::Message(Box::new(numbered))));
         }
-        state.link = Some(to.clone());
+        (state.link, state.partial_streams) = (Some(to.clone()), 0);
         self.epoch_named.notify_one();
     }
 
@@ -316,11 +318,10 @@ impl State {
         self.heard.map_or(opened, |heard| heard.max(opened)).elapsed() > patience + self.transfer_time()
     }
 
-    /// Returns a second for each MiB of the oldest kept message. The other node cannot answer before it has the whole frame, and
-    /// a new stream would begin with the same message again.
+    /// Returns the time for the bytes of the oldest kept message, with which a new stream would begin again.
     fn transfer_time(&self) -> Duration {
         let bytes = self.kept.first_key_value().map_or(0, |(_, (message, ..))| window::size(message));
-        Duration::from_secs(u64::try_from(bytes >> 20).unwrap_or_default())
+        covey_raft::transfer_time(bytes)
     }
 
     /// Begins the numbers of another pair of epochs. The sessions of the former pair are gone, so its messages have no receiver.
@@ -339,6 +340,12 @@ impl State {
 }
 
 impl View {
+    async fn add_all(&mut self, filters: &[(Box<str>, QoS)], turn: &mut Turn) {
+        for (filter, qos) in filters {
+            turn.run(|| self.change(filter, Some(*qos))).await;
+        }
+    }
+
     fn change(&mut self, filter: &str, qos: Option<QoS>) {
         let Ok(filter) = filter.parse::<Filter>() else { return };
         match qos {

@@ -130,13 +130,18 @@ impl Peers {
 
     /// Waits until the node's filters are known here, as of a point after this call began.
     async fn sync(&self, node: NodeId) {
+        let present = || self.others.read().get(&node).map(|(peer, _)| peer.clone());
         loop {
-            let peer = self.others.read().get(&node).map(|(peer, _)| peer.clone());
-            if let Some(peer) = peer {
+            if let Some(peer) = present() {
+                // The epoch may end in the meantime, and another stream replace this one.
+                let replaced = async {
+                    while present().is_some_and(|present| Arc::ptr_eq(&present, &peer)) {
+                        tokio::time::sleep(Duration::from_secs(1)).await;
+                    }
+                };
                 tokio::select! {
                     () = peer.sync() => return,
-                    // The epoch may end in the meantime, and another stream replace this one.
-                    () = tokio::time::sleep(Duration::from_secs(1)) => {}
+                    () = replaced => {}
                 }
             } else {
                 tokio::time::sleep(Duration::from_millis(20)).await;

@@ -7,8 +7,9 @@ use covey_codec::QoS;
 use covey_contract::proto::Frame;
 use covey_core::meta::{Command, Member};
 use covey_core::shard::Publication;
+use covey_core::subscriptions::Options;
 use covey_supervise::Supervisor;
-use covey_types::{NodeEpoch, NodeId, Ordinal};
+use covey_types::{ConnectionId, NodeEpoch, NodeId, Ordinal};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
@@ -211,7 +212,7 @@ async fn a_large_message_does_not_keep_a_silent_stream_open() {
     let pair = Pair::new(2).await;
     let (peer, _) = pair.peers.wanting(&TOPIC.parse().unwrap()).pop().unwrap();
     let _receipt = peer.send(job_of(6 << 20));
-    tokio::time::sleep(PING * 5).await;
+    tokio::time::sleep(PING * 7).await;
     assert!(pair.requests.is_closed());
 }
 
@@ -264,4 +265,79 @@ async fn a_qos_0_message_of_a_former_stream_does_not_follow_one_of_the_next_stre
     let ((mut former, _former_answers), (mut next, _next_answers)) = (open(), open());
     assert_eq!([former("1"), next("3"), former("2"), next("4")], [true, true, false, true]);
     assert_eq!(std::iter::from_fn(|| topics.try_recv().ok()).collect::<Vec<_>>(), ["1", "3", "4"]);
+}
+
+#[tokio::test]
+async fn a_stream_lets_other_tasks_run_after_a_message_with_many_receivers() {
+    let (delivered, count) = mpsc::unbounded_channel();
+    let fan_out = move |_| {
+        std::thread::sleep(Duration::from_millis(5));
+        u32::from(delivered.send(()).is_ok())
+    };
+    let ((requests, frames), (out, _answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    let send = |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
+    send(ToTransient::Hello { node: NodeId::new(2), epoch: NodeEpoch::new(1) });
+    (1..=20).for_each(|number| send(ToTransient::Message(Box::new(Numbered { number, message: job() }))));
+    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(fan_out));
+    let mut serving = incoming.serve(UnboundedReceiverStream::new(frames), out).boxed();
+    while count.is_empty() {
+        assert!((&mut serving).now_or_never().is_none());
+    }
+    assert_eq!(count.len(), 1);
+}
+
+#[tokio::test]
+async fn other_tasks_run_while_the_filters_of_a_node_are_taken_over() {
+    let ((to, _requests), (answers, from)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    let filters = (0..50_000).map(|number| (format!("device/{number}/state").into(), QoS::AtLeastOnce)).collect();
+    let state = FromTransient::State { epoch: Some(NodeEpoch::FIRST), change: 1, filters, received: 0 };
+    answers.send(frame::encode(&state)).unwrap();
+    let stream = Stream { to, from: UnboundedReceiverStream::new(from).map(Ok).boxed() };
+    let peer = Outgoing::new(NodeId::new(1), NodeId::new(2), Arc::default());
+    let mut running = peer.run(NodeEpoch::FIRST, Arc::new(Dialer(Mutex::new(Some(stream)))), PING).boxed();
+    assert!((&mut running).now_or_never().is_none());
+    assert!(!peer.is_linked() && peer.wants(&"device/0/state".parse().unwrap()).is_none());
+    while !peer.is_linked() {
+        assert!((&mut running).now_or_never().is_none());
+    }
+    assert_eq!(peer.wants(&"device/49999/state".parse().unwrap()), Some(QoS::AtLeastOnce));
+}
+
+#[tokio::test(start_paused = true)]
+async fn filters_that_take_long_to_cross_a_slow_stream_arrive_and_their_node_is_heard_meanwhile() {
+    let filters = Filters::new(u64::MAX);
+    filters.reset(NodeEpoch::FIRST);
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    for number in 0..120 {
+        filters.insert(&format!("{number}/{}", "x".repeat(50_000)).parse().unwrap(), ConnectionId::new(1), options);
+    }
+    let ((to, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    tokio::spawn(Incoming::new(filters, Arc::new(|_| 0)).serve(UnboundedReceiverStream::new(frames).map(Ok), out));
+    // 1 MB/s, so they take 6 s. The stream cannot be reopened.
+    let (arrived, from) = mpsc::unbounded_channel();
+    tokio::spawn(UnboundedReceiverStream::new(answers).map(Result::unwrap).for_each(move |frame: Frame| {
+        let (time, arrived) = (Duration::from_micros(frame.data.len().try_into().unwrap()), arrived.clone());
+        tokio::time::sleep(time).map(move |()| crate::channel::tell(&arrived, Ok(frame)))
+    }));
+    let dialer = Arc::new(Dialer(Mutex::new(Some(Stream { to, from: UnboundedReceiverStream::new(from).boxed() }))));
+    let peer = Outgoing::new(NodeId::new(1), NodeId::new(2), Arc::default());
+    let running = peer.clone();
+    tokio::spawn(async move { running.run(NodeEpoch::FIRST, dialer, Duration::from_millis(500)).await });
+    for second in 1..=7 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(peer.is_heard(Duration::from_secs(1)), "after {second} s");
+        assert_eq!(peer.is_linked(), second == 7);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_filters_of_a_node_count_as_known_also_if_its_answer_takes_seconds() {
+    let mut pair = Pair::new(2).await;
+    let peers = pair.peers.clone();
+    let synced = tokio::spawn(async move { peers.sync_all().await });
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let mut requests = std::iter::from_fn(|| frame::decode(&pair.requests.try_recv().ok()?).ok());
+    let first = requests.find_map(|request| if let ToTransient::Sync(id @ 1..) = request { Some(id) } else { None });
+    pair.answer(&FromTransient::Synced(first.unwrap())).await;
+    assert!(synced.is_finished());
 }

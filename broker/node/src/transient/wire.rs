@@ -52,7 +52,7 @@ struct Transported {
 /// From a node with transient sessions to the publishing node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum FromTransient {
-    /// First frame: the receiver's epoch, all filters with their highest QoS and the change as of which they are, and
+    /// First frame behind any [`StatePart`](Self::StatePart): the receiver's epoch, all filters with their highest QoS and the change as of which they are, and
     /// the number of the last message received from this epoch of the sender.
     State {
         #[serde(with = "covey_types::zero_is_none")]
@@ -69,7 +69,6 @@ pub(crate) enum FromTransient {
     Receipt { number: u64, matched: u32 },
     /// Answer to [`ToTransient::Sync`]. With the id 0 it also comes unasked, while QoS 0 messages arrive.
     Synced(u64),
-    /// Filters that do not fit into [`State`](Self::State); they come before it. Earlier versions cannot read this frame, nor
-    /// a `State` of that size.
+    /// Filters that do not fit into [`State`](Self::State); they come before it.
     StatePart(Vec<(Box<str>, QoS)>),
 }

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use covey_contract::proto;
 use covey_contract::proto::peer_client::PeerClient;
 use covey_types::{GroupId, NodeId};
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -40,7 +40,7 @@ use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE, peer_client};
 
 /// Pause after a peer was not reachable.
 const BACKOFF: Duration = Duration::from_millis(50);
-/// A stream of entries is closed if its oldest request is unanswered for this long.
+/// A stream of entries is closed if its oldest request is unanswered for this long, plus the time for its bytes.
 const APPEND_LIMIT: Duration = Duration::from_secs(5);
 /// A snapshot transfer is aborted if the receiver takes no frame for this long, or does not answer for this long after
 /// the last one.
@@ -150,6 +150,8 @@ impl Client {
 
     /// Sends a heartbeat on the stream of the last one, or on a new stream if that has ended.
     async fn heartbeat(&mut self, request: &Append) -> Appended {
+        // A leader that cannot send entries must not keep the others from an election.
+        self.peer(Purpose::Entries).await?;
         let request = self.request(KIND_APPEND, encode_append(request).map_err(|error| network(&error))?);
         let answered = match self.heartbeats.take() {
             Some(stream) => stream.send(request.clone()).await.ok(),
@@ -175,6 +177,8 @@ impl Client {
         limit: Duration,
     ) -> Result<T, RpcError> {
         let request = self.request(kind, payload);
+        // A candidate connects for its entries meanwhile. The attempt goes on without its future.
+        drop(self.peer(Purpose::Entries).now_or_never());
         let exchange = async {
             let reply = self.peer(Purpose::Raft).await?.raft(request).await.map_err(|status| failed(&status))?;
             read_reply(&reply.into_inner())
@@ -187,7 +191,7 @@ impl Client {
 
     async fn open_append(&self, requests: Outgoing, window: Closing) -> Result<BoxStream<'static, Appended>, RpcError> {
         let overdue = self.timed_out(RPCTypes::AppendEntries, APPEND_LIMIT);
-        let mut peer = self.peer(Purpose::Raft).await?;
+        let mut peer = self.peer(Purpose::Entries).await?;
         let replies = match timeout(APPEND_LIMIT, peer.append(requests)).await {
             Ok(Ok(replies)) => replies.into_inner(),
             Ok(Err(status)) => return Err(failed(&status)),

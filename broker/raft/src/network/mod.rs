@@ -23,6 +23,13 @@ pub(super) const KIND_VOTE: u32 = 2;
 pub(super) const KIND_PRE_VOTE: u32 = 3;
 pub(super) const KIND_TRANSFER: u32 = 4;
 
+/// Returns the time that a timeout allows for the transfer of a frame: a second for each 256 KiB. A receiver answers only whole frames,
+/// so one that takes too long is sent again without end. The rate is low because all copies of a large message, for each shard and
+/// replica, share the network.
+pub fn transfer_time(bytes: usize) -> std::time::Duration {
+    std::time::Duration::from_secs(u64::try_from(bytes >> 18).unwrap_or_default())
+}
+
 /// Returns a client with the message limits between nodes.
 pub(super) fn peer_client(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)

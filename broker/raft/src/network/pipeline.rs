@@ -34,6 +34,7 @@ use tonic::Status;
 
 use super::super::raft::{Append, LogId, Types, command_len, encode_append};
 use super::client::{failed, read_reply};
+use super::transfer_time;
 
 /// Most unanswered requests of one stream.
 const WINDOW: usize = 16;
@@ -103,6 +104,8 @@ impl Window {
         let mut may = true;
         self.change(|state| {
             let answered = state.unanswered.pop_front();
+            // The next one has waited behind it.
+            state.unanswered.iter_mut().take(1).for_each(|next| next.at = Instant::now());
             may = match (answered, state.unanswered.front()) {
                 (Some(answered), Some(next)) => next.end != answered.end,
                 _ => true,
@@ -112,9 +115,9 @@ impl Window {
         may
     }
 
-    /// Returns the time that the oldest request has waited; `None` if there is none.
+    /// Returns the time that the oldest request has waited beyond its [`transfer_time`]; `None` if there is none.
     fn oldest(&self) -> Option<Duration> {
-        self.state.lock().unanswered.front().map(|sent| sent.at.elapsed())
+        self.state.lock().unanswered.front().map(|sent| sent.at.elapsed().saturating_sub(transfer_time(sent.bytes)))
     }
 
     /// Closes the window: the stream ends even if its input would continue.
@@ -372,6 +375,16 @@ mod tests {
         }
         line.requests.send(request(2, Some(3))).unwrap();
         assert!(line.outgoing.next().now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_entry_has_time_for_its_bytes_before_the_stream_is_given_up() {
+        let (mut line, began) = (line(), Instant::now());
+        let mut large = request(4, Some(5));
+        large.entries[0].payload = EntryPayload::Normal(Command(vec![0; 16 << 20].into()));
+        line.sent(large);
+        assert!(line.incoming.next().await.unwrap().is_err());
+        assert_eq!(began.elapsed().as_secs(), 70);
     }
 
     #[tokio::test]

@@ -27,6 +27,8 @@ use crate::types::StoreError;
 
 /// Time for which the snapshots of a group are refused after one did not fit. Each attempt fills the volume.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(30);
+/// Shortest time between two warnings about snapshots that have failed for another reason. The leader tries again at once.
+const WARNING_PAUSE: Duration = Duration::from_secs(30);
 
 fn malformed(error: &DecodeError) -> Status {
     Status::invalid_argument(error.to_string())
@@ -102,7 +104,7 @@ where
         }
         reply(&result)
     };
-    // The answers wait, and not the requests: unread ones would use up the window of the connection, which heartbeats share.
+    // The answers wait, and not the requests: unread ones would use up the window of the connection, which the other groups share.
     let backlog = Arc::clone(&group.backlog);
     let when_room = move |answer| {
         let room = has_entries.load(Relaxed).then(|| Arc::clone(&backlog));
@@ -160,6 +162,9 @@ async fn step<T: Send + 'static>(
         if matches!(error, StoreError::NoRoom) {
             warn!(group = %group.id, %error, pause = ?NO_ROOM_PAUSE, "this replica cannot catch up");
             *group.lacked_room.lock() = Some(Instant::now());
+        } else if group.warned_of_snapshot.lock().is_none_or(|since| since.elapsed() >= WARNING_PAUSE) {
+            warn!(group = %group.id, error = chain(&error), "failed to receive a snapshot; the leader sends it again");
+            *group.warned_of_snapshot.lock() = Some(Instant::now());
         }
         Status::data_loss(chain(&error))
     })

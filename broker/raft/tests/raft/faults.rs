@@ -282,3 +282,13 @@ async fn requests_to_a_silent_leader_end_when_another_node_leads() {
     assert!(matches!(answers, (Err(ProposeError::Unknown), Err(ReadError::NoQuorum))), "{answers:?}");
     cluster.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_cannot_connect_for_its_entries_is_replaced() {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    let former = cluster.leader(GROUP).await;
+    cluster.net.without_entries.write().insert(former);
+    cluster.leader_where(GROUP, |leader| leader != former).await;
+    cluster.write(GROUP, command(1, 1, 0)).await;
+    cluster.stop_all().await;
+}

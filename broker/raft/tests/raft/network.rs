@@ -26,6 +26,8 @@ pub(crate) struct Net {
     cut: RwLock<BTreeSet<u64>>,
     /// Nodes to which a new connection neither succeeds nor fails.
     pub(crate) silent: RwLock<BTreeSet<u64>>,
+    /// Nodes that get no connection for their entries; all others work.
+    pub(crate) without_entries: RwLock<BTreeSet<u64>>,
     /// Pairs of nodes: the first one's connection for watching the second one has ended, all others work.
     pub(crate) unwatched: RwLock<BTreeSet<(u64, u64)>>,
     /// Pairs whose first node has begun to watch its connection to the second.
@@ -73,6 +75,9 @@ impl Channels for Wire {
                 return std::future::pending().await;
             }
             self.net.check(self.node, node.get())?;
+            if purpose == Purpose::Entries && self.net.without_entries.read().contains(&self.node) {
+                return Err("no connection for entries".into());
+            }
             let address = *self.net.addresses.read().get(&ordinal).ok_or("no address")?;
             if let Some((known, channel)) = self.cached.lock().get(&(ordinal, purpose))
                 && *known == address

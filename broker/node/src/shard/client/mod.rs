@@ -10,6 +10,7 @@ mod serve;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::{
@@ -59,6 +60,8 @@ pub(crate) struct ShardClient {
     node: NodeId,
     /// Which frames all members read.
     format_level: FormatLevel,
+    /// Time that the largest message may take on the link, in either direction. Answers wait behind it.
+    transfer_time: Duration,
     /// The link, and the operations that wait for an answer.
     state: Mutex<State>,
     /// Counts the messages without an outcome.
@@ -140,11 +143,13 @@ pub(crate) struct PendingClaim {
 }
 
 impl ShardClient {
-    pub(crate) fn new(shard: ShardId, node: NodeId, format_level: FormatLevel) -> Arc<Self> {
+    /// Returns a client without a link. `max_packet_size` is in bytes.
+    pub(crate) fn new(shard: ShardId, node: NodeId, format_level: FormatLevel, max_packet_size: usize) -> Arc<Self> {
         Arc::new(Self {
             shard,
             node,
             format_level,
+            transfer_time: covey_raft::transfer_time(max_packet_size),
             state: Mutex::default(),
             window: window::window(),
             qos0_window: window::window(),

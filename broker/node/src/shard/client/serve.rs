@@ -15,17 +15,17 @@ use super::{DeliverySink, ShardClient, ShardDialer, State};
 use crate::channel::reply;
 use crate::shard::link::{Link, LinkSender};
 use crate::shard::wire::{FromShard, SharedDelivery, ToShard};
+use crate::turn::Turn;
 
 /// Timeout of a connection attempt to the leader, and interval of the check for a stalled link.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A link without any answer for this long, while operations wait, is reopened. Resends are deduplicated.
+/// A link without any answer for this long, while operations wait, is reopened. The time for the largest message is added.
+/// Resends are deduplicated.
 const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A shard whose leader has not been found for this long counts as unreachable. After the death of a leader the next one is found within a second.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 /// Most frames of the leader that are handled before other tasks have their turn.
 const FRAMES_PER_TURN: usize = 128;
-/// Time after which they have it too. Each frame of a large message is copied and checked.
-const TURN: Duration = Duration::from_millis(2);
 
 /// A search for the shard's leader.
 #[derive(Debug)]
@@ -94,6 +94,7 @@ impl ShardClient {
         }
         self.state.lock().waiting = None;
         let (mut tick, mut from) = (tokio::time::interval(CONNECT_TIMEOUT), from.ready_chunks(FRAMES_PER_TURN));
+        let mut turn = Turn::default();
         loop {
             let frames = tokio::select! {
                 () = stale.cancelled() => return,
@@ -108,14 +109,10 @@ impl ShardClient {
                 }
             };
             let Some(frames) = frames else { return };
-            let (is_busy, mut began) = (frames.len() == FRAMES_PER_TURN, Instant::now());
+            let is_busy = frames.len() == FRAMES_PER_TURN;
             for frame in frames {
-                if !self.on_frame(frame, epoch, &to, sink) {
+                if !turn.run(|| self.on_frame(frame, epoch, &to, sink)).await {
                     return;
-                }
-                if began.elapsed() >= TURN {
-                    tokio::task::yield_now().await;
-                    began = Instant::now();
                 }
             }
             if is_busy {
@@ -157,7 +154,7 @@ impl ShardClient {
             state.waiting = None;
             return false;
         }
-        state.waiting.get_or_insert_with(Instant::now).elapsed() > LINK_STALL_TIMEOUT
+        state.waiting.get_or_insert_with(Instant::now).elapsed() > LINK_STALL_TIMEOUT + self.transfer_time
     }
 
     /// Handles `Attached`: resends everything without an outcome, in order, before anything new.

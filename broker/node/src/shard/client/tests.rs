@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use covey_core::shard::{End, Limits};
 
 use futures::StreamExt as _;
@@ -10,7 +8,7 @@ use super::*;
 #[tokio::test]
 async fn a_claim_that_no_leader_has_got_leaves_nothing_behind() {
     let (node, epoch) = (NodeId::new(1), NodeEpoch::FIRST);
-    let client = ShardClient::new(ShardId::new(0), node, FormatLevel::default());
+    let client = ShardClient::new(ShardId::new(0), node, FormatLevel::default(), 0);
     client.reset(Some(epoch));
     let limits = Limits { messages: 1, bytes: 1, subscriptions: 1 };
     let claim = |connection| {
@@ -45,7 +43,7 @@ impl DeliverySink for SlowLeader {
 
 #[tokio::test(start_paused = true)]
 async fn changes_of_members_wait_for_a_slow_link_and_only_the_latest_are_sent() {
-    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default());
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0);
     client.reset(Some(NodeEpoch::FIRST));
     let (to, mut link) = mpsc::unbounded_channel();
     let leader = Arc::new(SlowLeader(to));
@@ -85,7 +83,8 @@ impl ShardDialer for NoLeader {
 
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_shard_keeps_no_request_of_a_client_that_has_gone_but_its_end() {
-    let (client, budget) = (ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default()), Budget::new(0));
+    let (client, budget) =
+        (ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0), Budget::new(0));
     client.reset(Some(NodeEpoch::FIRST));
     let sink = Arc::new(SlowLeader(mpsc::unbounded_channel().0));
     tokio::spawn(client.clone().run(Arc::new(NoLeader), sink, CancellationToken::new()));
@@ -127,7 +126,7 @@ impl DeliverySink for CostlyFrames {
 
 #[tokio::test]
 async fn other_tasks_run_between_frames_that_take_long() {
-    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default());
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0);
     client.reset(Some(NodeEpoch::FIRST));
     let (to, _link) = mpsc::unbounded_channel();
     let leader = Arc::new(CostlyFrames(to, AtomicU64::new(0)));

@@ -79,8 +79,8 @@ pub(super) struct Batch {
     has_much_work: bool,
     /// Entries in flight, oldest first.
     in_flight: FuturesOrdered<BoxFuture<'static, Completed>>,
-    /// Times at which the entries in flight were proposed, oldest first.
-    proposed: VecDeque<Instant>,
+    /// Times since which the entries in flight wait, each with the time that its bytes may take; oldest first.
+    proposed: VecDeque<(Instant, Duration)>,
     /// Shard time (milliseconds) and boot-time clock at the beginning of the term.
     began: (u64, Duration),
 }
@@ -178,7 +178,7 @@ impl Batch {
                 return;
             }
             let entry = Entry { time: self.time(), operations }.encode();
-            self.proposed.push_back(Instant::now());
+            self.proposed.push_back((Instant::now(), covey_raft::transfer_time(entry.len())));
             let proposed = pipeline.propose(entry);
             self.in_flight.push_back(Box::pin(async move {
                 let response = proposed.await.ok()?;
@@ -233,6 +233,8 @@ impl Batch {
         match self.in_flight.next().await {
             Some(completed) => {
                 self.proposed.pop_front();
+                // The next one has waited behind it.
+                self.proposed.iter_mut().take(1).for_each(|(since, _)| *since = Instant::now());
                 completed
             }
             None => std::future::pending().await,
@@ -241,14 +243,14 @@ impl Batch {
 
     /// Waits until no entry is in flight, and drops the results.
     pub(super) async fn drain(&mut self) {
-        while self.oldest().is_some() {
+        while !self.in_flight.is_empty() {
             self.next().await;
         }
     }
 
-    /// Returns how long the oldest entry in flight has been without a result; `None` if there is none.
+    /// Returns how long the oldest entry in flight has been without a result, beyond the time for its bytes; `None` if there is none.
     pub(super) fn oldest(&self) -> Option<Duration> {
-        self.proposed.front().map(Instant::elapsed)
+        self.proposed.front().map(|(at, transfer)| at.elapsed().saturating_sub(*transfer))
     }
 }
 
