@@ -103,6 +103,10 @@ impl LeaderContext for NodeLeaderContext {
         self.observer.dropped_unrouted();
     }
 
+    fn on_unreachable(&self) {
+        self.observer.dropped_unreachable();
+    }
+
     fn on_outdated(&self) {
         self.observer.dropped_outdated();
     }

@@ -1,4 +1,4 @@
-//! Links between the nodes of a test cluster that can be cut or delayed: each node reaches each other one through a
+//! Links between the nodes of a test cluster that can be cut, delayed or throttled: each node reaches each other one through a
 //! relay of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +16,15 @@ use tokio::time::{Instant, sleep_until};
 
 /// Ordinals of the node that connects and of the one that it connects to.
 type Link = (usize, usize);
-/// Time that bytes take in each direction of a link.
-type Delays = Mutex<BTreeMap<Link, Duration>>;
+
+/// What slows the links down.
+#[derive(Default)]
+struct Delays {
+    /// Time that bytes take in each direction of a link.
+    latency: Mutex<BTreeMap<Link, Duration>>,
+    /// Time that each byte occupies its connection.
+    per_byte: Mutex<Duration>,
+}
 
 /// The relays of a cluster. They end with the runtime of the test.
 pub(crate) struct Links {
@@ -60,12 +67,17 @@ impl Links {
     /// Makes the bytes that two nodes send each other from now on take this time. They keep their order, so a long
     /// delay for a moment stalls the connections as a lost TCP segment does.
     pub(crate) fn delay(&self, one: usize, other: usize, each_way: Duration) {
-        self.delays.lock().extend([((one, other), each_way), ((other, one), each_way)]);
+        self.delays.latency.lock().extend([((one, other), each_way), ((other, one), each_way)]);
     }
 
     /// Does the same for the calls of one node to the other, and for their answers.
     pub(crate) fn delay_calls(&self, from: usize, to: usize, each_way: Duration) {
-        self.delays.lock().insert((from, to), each_way);
+        self.delays.latency.lock().insert((from, to), each_way);
+    }
+
+    /// Lets each connection carry this many bytes a second in each direction.
+    pub(crate) fn throttle(&self, bytes: u32) {
+        *self.delays.per_byte.lock() = Duration::from_secs(1) / bytes;
     }
 
     /// Ends all cuts, and closes the connections that were cut.
@@ -98,10 +110,11 @@ async fn relay(
 async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, link: Link, delays: &Delays) -> io::Result<()> {
     let (sender, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
     let read = async move {
-        let mut buffer = vec![0_u8; 8 << 10];
+        let (mut buffer, mut free_at) = (vec![0_u8; 8 << 10], Instant::now());
         loop {
             let count = from.read(&mut buffer).await?;
-            let due = Instant::now() + delays.lock().get(&link).copied().unwrap_or_default();
+            free_at = free_at.max(Instant::now()) + *delays.per_byte.lock() * u32::try_from(count).unwrap();
+            let due = free_at + delays.latency.lock().get(&link).copied().unwrap_or_default();
             if count == 0 || sender.send((due, buffer[..count].to_vec())).await.is_err() {
                 return Ok::<(), io::Error>(());
             }

@@ -1,11 +1,16 @@
 //! Links of nodes to the leaders of shards of which they have no replica.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_mqtt::session::{Published, Session, Sessions};
+use covey_codec::QoS;
+use covey_mqtt::session::{Message, Published, Session, Sessions};
 use covey_types::{GroupId, ShardId};
+use futures::future::join_all;
+use tokio::time::{Instant, timeout};
 
-use crate::test_cluster::{TestCluster, filter, message, receive, until};
+use crate::one_shard::{self, undisturbed};
+use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
 const WORKERS: usize = 64;
 
@@ -71,4 +76,54 @@ async fn lose_two_voters(is_leader_left: bool) {
     cluster.start(u32::try_from(voters[0]).unwrap()).await;
     until("the shard is reached", || others.iter().all(|ordinal| cluster.node(*ordinal).unreachable_shards() == 0))
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_counts_the_qos_0_messages_of_a_session_whose_node_has_no_link() {
+    // Node 2 leads the shard, so the publisher always reaches it.
+    let mut cluster = one_shard::cluster(|_| ()).await;
+    let (subscriber, publisher) = (cluster.admitted(1, "subscriber").await, cluster.admitted(2, "publisher").await);
+    subscriber.session.subscribe(vec![filter("news")]).await;
+    cluster.stop(1).await;
+    until("a message is counted", || {
+        publisher.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message("news", "") });
+        cluster.counts.unreachable.load(Ordering::Relaxed) > 0
+    })
+    .await;
+}
+
+/// HTTP/2 lets 4 MiB of the entries wait in a connection. A heartbeat behind them would get its answer too late. Each read of retained
+/// messages needs a round of heartbeats.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_are_answered_while_large_entries_cross_slow_links() {
+    let scenario = async |cluster: &mut TestCluster| {
+        cluster.lead(GroupId::RETAINED, 2).await;
+        let (worker, mut reader) = (cluster.admitted(2, "worker").await, cluster.admit(2, request("reader", 0)).await);
+        worker.session.subscribe(vec![filter("jobs")]).await;
+        worker.session.publish(Message { retain: true, ..message("state", "on") }, None).await;
+        cluster.links().throttle(4_000_000);
+        let mut published =
+            join_all([(); 2].map(|()| worker.session.publish(message("jobs", &"x".repeat(12 << 20)), None)));
+        let mut longest = Duration::ZERO;
+        let reading = async {
+            loop {
+                if let Ok(answers) = timeout(Duration::from_millis(100), &mut published).await {
+                    return answers;
+                }
+                let began = Instant::now();
+                reader.session.subscribe(vec![filter("state")]).await;
+                let (_, packet) = receive(&mut reader).await;
+                reader.session.acknowledge(packet);
+                longest = longest.max(began.elapsed());
+            }
+        };
+        assert_eq!(within("PUBACK", reading).await, [Published::Accepted; 2]);
+        tracing::warn!(?longest, "the longest read; an attempt counts if it is below 3 s");
+        // A follower may still write, and would fail without its directory.
+        for ordinal in 0..3 {
+            cluster.stop(ordinal).await;
+        }
+        (longest < Duration::from_secs(3)).then_some(())
+    };
+    undisturbed(|_| (), scenario).await;
 }

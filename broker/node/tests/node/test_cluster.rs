@@ -60,6 +60,7 @@ pub(crate) struct Running {
 #[derive(Default)]
 pub(crate) struct Counts {
     pub(crate) slow: AtomicU64,
+    pub(crate) unreachable: AtomicU64,
     pub(crate) unrouted: AtomicU64,
     pub(crate) no_room: AtomicU64,
     pub(crate) outdated: AtomicU64,
@@ -68,7 +69,9 @@ pub(crate) struct Counts {
 }
 
 impl Observer for Counts {
-    fn dropped_unreachable(&self) {}
+    fn dropped_unreachable(&self) {
+        self.unreachable.fetch_add(1, Ordering::Relaxed);
+    }
 
     fn dropped_unrouted(&self) {
         self.unrouted.fetch_add(1, Ordering::Relaxed);

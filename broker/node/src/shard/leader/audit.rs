@@ -24,7 +24,7 @@ const FIRST: Duration = Duration::from_secs(5);
 const QUESTIONS: usize = 1000;
 
 /// A member without a connection: the share, the client id, and the number of its SUBSCRIBE.
-type Doubtful = (ShareId, Box<str>, u64);
+pub(super) type Doubtful = (ShareId, Box<str>, u64);
 
 /// Rounds of questions about members.
 pub(super) struct Audit {

@@ -137,6 +137,13 @@ impl Batch {
         self.push_with_outcome(operation, waiter, 0);
     }
 
+    /// Queues operations whose outcomes have no receiver.
+    pub(super) fn push_all(&mut self, operations: Vec<Operation>) {
+        for operation in operations {
+            self.push(operation, Waiter::None);
+        }
+    }
+
     /// Queues an operation whose outcome has about this many bytes. Every replica holds the outcomes of an entry at once.
     pub(super) fn push_with_outcome(&mut self, operation: Operation, waiter: Waiter, outcome_bytes: usize) {
         let bytes = size(&operation) + outcome_bytes;

@@ -1,43 +1,26 @@
-//! Messages of inboxes, from the shard's cache or from their rows.
+//! Turns the slots of inboxes into deliveries, within the window of a link.
 
-use covey_core::shard::{Body, ShardState, Slot};
+use covey_core::shard::{ShardState, Slot};
 use covey_mqtt::budget::Budget;
-use covey_raft::{Fatal, RowReader};
-use covey_types::{GroupId, InboxSeq};
+use covey_types::InboxSeq;
 
+use super::loads::Loaded;
 use super::sent::Sent;
 use crate::shard::wire::{Item, SharedDelivery};
 
 /// Bytes that a message counts in a window besides its data, for its frame and its client id. So the window also bounds the number of small messages that a leader
-/// reads in one turn, when thousands of sessions return together.
-const ITEM_BYTES: usize = 1024;
+/// sends in one turn, when thousands of sessions return together.
+pub(super) const ITEM_BYTES: usize = 1024;
 /// Most bytes of the share and the client id of a delivery that do not count in a window.
 const SHORT_TEXTS: usize = 256;
 
-/// Reads messages that are not in memory.
-pub(super) trait ReadBody {
-    /// Returns the message with this id; `None` if it cannot be read at present.
-    fn body(&self, id: u64) -> Option<Body>;
-}
-
-/// The messages in the rows of a shard.
-#[derive(Clone)]
-pub(crate) struct StoredBodies {
-    /// Group of the shard.
-    pub(crate) group: GroupId,
-    /// Its rows.
-    pub(crate) rows: RowReader,
-    /// Ends the broker if a row is damaged, so that another replica delivers the message.
-    pub(crate) fatal: Fatal,
-}
-
-impl ReadBody for StoredBodies {
-    fn body(&self, id: u64) -> Option<Body> {
-        let fail =
-            |error: &dyn std::error::Error| (self.fatal)(self.group, &format!("failed to read message {id}: {error}"));
-        let row = self.rows.get(&ShardState::body_key(id)).inspect_err(|error| fail(error)).ok()??;
-        Body::decode(&row).inspect_err(|error| fail(error)).ok()
-    }
+/// What a delivery waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// Another attempt after a pause, usually because its link has no room.
+    Retry,
+    /// A [load](super::loads) with its body.
+    Load,
 }
 
 /// Counts the share and the client id of a delivery in a window until its first message is dropped. Short ones are bounded by the
@@ -49,7 +32,7 @@ pub(super) fn charge_texts(delivery: &mut SharedDelivery, window: &Budget) {
     }
 }
 
-/// Returns the delivery for a slot; `None` if the message has expired, an error if its body cannot be read at present
+/// Returns the delivery for a slot; `None` if the message has expired, an error if its body is not in memory
 /// or the window is full. It counts in the window until its body is dropped, also if that is from the cache, which may drop it first.
 /// A message that was sent before is sent again, even if it has expired since ([MQTT-4.3.3-7]).
 pub(super) fn item(
@@ -58,9 +41,9 @@ pub(super) fn item(
     sent: Sent,
     now: u64,
     state: &ShardState,
-    bodies: &impl ReadBody,
+    loaded: &Loaded,
     window: &Budget,
-) -> Result<Option<Item>, ()> {
+) -> Result<Option<Item>, Wait> {
     let mut item = Item {
         sequence,
         qos: slot.qos,
@@ -73,16 +56,10 @@ pub(super) fn item(
     if slot.received {
         return Ok(Some(item));
     }
-    if window.is_exceeded() {
-        return Err(());
+    if loaded.is_beyond(window) {
+        return Err(Wait::Retry);
     }
-    let stored;
-    let body = if let Some(body) = state.cached_body(slot.body) {
-        body
-    } else {
-        stored = bodies.body(slot.body).ok_or(())?;
-        &stored
-    };
+    let body = loaded.body(slot.body, state)?;
     item.expiry = match body.remaining(now) {
         Ok(expiry) => expiry,
         Err(_) if sent == Sent::Yes => Some(0),

@@ -50,7 +50,6 @@ impl Leader {
                 Waiter::DueSessions => self.continue_due_sessions(term),
             }
         }
-        self.advance(term);
         self.continue_sweep(term);
         true
     }
@@ -91,7 +90,6 @@ impl Leader {
             self.watch_nodes(term);
             self.watch_timers(term);
         }
-        self.advance(term);
         true
     }
 
@@ -106,7 +104,7 @@ impl Leader {
                 match effect {
                     Effect::Ready(id) => {
                         term.shares.touch(id);
-                        output.extend(term.deliveries.pump(id, &state, &term.bodies));
+                        output.extend(term.deliveries.pump(id, &state));
                         self.wake_readings(term, &state, id);
                     }
                     Effect::Route(filter) => term.routes.touch(filter, &state),
@@ -130,7 +128,6 @@ impl Leader {
         if has_will {
             self.publish_wills(term);
         }
-        self.advance(term);
         send_all(term, output);
     }
 }

@@ -1,7 +1,8 @@
 //! The search for expired messages in the inboxes of offline sessions; the leader continues it each second.
 //!
 //! The expiry of a message is in its body, which may be on disk. So only inboxes that are short of room are searched, each
-//! turn has a budget, and an inbox is read again only when a message in it is due.
+//! turn has a budget, and an inbox is read again only when a message in it is due. A turn looks at the bodies in the cache first, and at the
+//! others when their [load](super::loads) is complete.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -9,8 +10,8 @@ use std::collections::HashMap;
 use covey_core::shard::{Operation, Session, SessionId, ShardState, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 
-use super::bodies::ReadBody;
 use super::delivery::MAX_WINDOW;
+use super::loads::{Load, Loaded};
 use super::memory::is_near_backlog_limit;
 use super::sent::{Sent, SentMessages};
 
@@ -40,31 +41,31 @@ struct Pass {
     due: u64,
     /// Sequence number from which on no former leader has sent a QoS 2 message; `None` before the first turn.
     first_unsent: Option<InboxSeq>,
+    /// Number of the oldest messages that the last turn has found expired.
+    expired_at_head: usize,
 }
 
 impl Pass {
-    const NEW: Self = Self { next: InboxSeq::FIRST, due: NEVER, first_unsent: None };
+    const NEW: Self = Self { next: InboxSeq::FIRST, due: NEVER, first_unsent: None, expired_at_head: 0 };
 }
 
 /// What a turn reads, and what is left of its budget.
-struct Turn<'a, R> {
+struct Turn<'a> {
     state: &'a ShardState,
-    bodies: &'a R,
+    loaded: &'a Loaded,
     sent: &'a SentMessages,
     now: u64,
     budget: usize,
+    /// Collects the bodies that are not in memory; `None` once they were loaded.
+    load: Option<&'a mut Load>,
 }
 
 impl Expiry {
-    /// Continues the search at shard time `now` (milliseconds), and returns the operations that remove what it has found.
-    pub(super) fn search(
-        &mut self,
-        state: &ShardState,
-        bodies: &impl ReadBody,
-        sent: &SentMessages,
-        now: u64,
-    ) -> Vec<Operation> {
-        let mut turn = Turn { state, bodies, sent, now, budget: BUDGET };
+    /// Continues the search at shard time `now` (milliseconds). Returns the operations that remove what it has found, and the load
+    /// that it needs to complete the turn.
+    pub(super) fn search(&mut self, state: &ShardState, sent: &SentMessages, now: u64) -> (Vec<Operation>, Load) {
+        let (mut load, loaded) = (Load::default(), Loaded::default());
+        let mut turn = Turn { state, loaded: &loaded, sent, now, budget: BUDGET, load: Some(&mut load) };
         let is_memory_short = is_near_backlog_limit(state);
         let (earlier, later): (Vec<_>, Vec<_>) = state
             .offline_sessions()
@@ -78,16 +79,31 @@ impl Expiry {
             if turn.budget > 0 {
                 self.last = id;
                 let decoded = Cell::new(0);
-                let sequences = turn.search(id, session, &mut pass, &decoded);
+                operations.extend(turn.drop_expired(id, session, &mut pass, &decoded));
                 // Charged afterwards, or a session whose first slots take the whole budget would never get beyond them.
                 turn.budget = turn.budget.saturating_sub(decoded.get());
-                if !sequences.is_empty() {
-                    operations.push(Operation::DropExpired { session: id, owner, sequences });
-                }
             }
             self.passes.insert((id, owner), pass);
         }
-        operations
+        (operations, load)
+    }
+
+    /// Completes a turn with the bodies that were loaded for it, and returns the operations that remove the expired ones.
+    pub(super) fn on_loaded(
+        &mut self,
+        loaded: &Loaded,
+        state: &ShardState,
+        sent: &SentMessages,
+        now: u64,
+    ) -> Vec<Operation> {
+        let mut turn = Turn { state, loaded, sent, now, budget: BUDGET, load: None };
+        let search = |id: &SessionId| {
+            let session = state.session(*id)?;
+            // A client that has returned meanwhile has another owner epoch.
+            let pass = self.passes.get_mut(&(*id, session.profile.owner))?;
+            turn.drop_expired(*id, session, pass, &Cell::new(0))
+        };
+        loaded.inboxes.iter().filter_map(search).collect()
     }
 }
 
@@ -98,7 +114,23 @@ fn needs_room(session: &Session, is_memory_short: bool) -> bool {
     is_half_full || inbox.has_missed() || (is_memory_short && !inbox.is_empty())
 }
 
-impl<R: ReadBody> Turn<'_, R> {
+impl Turn<'_> {
+    /// Returns the operation that removes what [`search`](Self::search) finds; `None` if it finds nothing.
+    fn drop_expired(
+        &mut self,
+        id: SessionId,
+        session: &Session,
+        pass: &mut Pass,
+        decoded: &Cell<usize>,
+    ) -> Option<Operation> {
+        let sequences = self.search(id, session, pass, decoded);
+        (!sequences.is_empty()).then_some(Operation::DropExpired {
+            session: id,
+            owner: session.profile.owner,
+            sequences,
+        })
+    }
+
     /// Returns expired messages of one inbox, oldest first. Adds the cost of the slots that it has decoded to `decoded`.
     fn search(&mut self, id: SessionId, session: &Session, pass: &mut Pass, decoded: &Cell<usize>) -> Vec<InboxSeq> {
         let (sent, now) = (self.sent, self.now);
@@ -123,12 +155,21 @@ impl<R: ReadBody> Turn<'_, R> {
         let mut expired = Vec::new();
         if pass.due <= now {
             // The oldest messages usually expire first. They do not wait for the end of a long pass.
-            let oldest = unsent(InboxSeq::FIRST).take_while(|(sequence, _)| *sequence < pass.next);
-            let oldest = oldest.take_while(|(_, slot)| self.due(slot).is_some_and(|due| due <= now));
-            expired.extend(oldest.map(|(sequence, _)| sequence));
+            let mut oldest = unsent(InboxSeq::FIRST).take_while(|(sequence, _)| *sequence < pass.next).peekable();
+            while let Some((sequence, _)) = oldest.next_if(|(_, slot)| self.due(slot).is_some_and(|due| due <= now)) {
+                expired.push(sequence);
+            }
+            if oldest.peek().is_some_and(|(_, slot)| self.state.cached_body(slot.body).is_none()) {
+                // The other half is left for the pass.
+                self.request(id, oldest.take(1 + 2 * pass.expired_at_head), self.budget / 2);
+            }
+            pass.expired_at_head = expired.len();
         }
         for (sequence, slot) in unsent(pass.next) {
-            let Some(due) = self.due(&slot) else { return expired };
+            let Some(due) = self.due(&slot) else {
+                self.request(id, unsent(sequence), self.budget);
+                return expired;
+            };
             pass.next = sequence.next();
             if due <= now {
                 expired.push(sequence);
@@ -144,15 +185,26 @@ impl<R: ReadBody> Turn<'_, R> {
         expired
     }
 
-    /// Returns the shard time at which a message expires; `None` if the budget is used up or its row is not readable yet.
+    /// Returns the shard time at which a message expires; `None` if the budget is used up or its body is not in memory.
     fn due(&mut self, slot: &Slot) -> Option<u64> {
+        let body = self.loaded.body(slot.body, self.state).ok()?;
         self.budget = self.budget.checked_sub(1)?;
-        if let Some(body) = self.state.cached_body(slot.body) {
-            return Some(body.expires_at().unwrap_or(NEVER));
-        }
-        let body = self.bodies.body(slot.body)?;
-        self.budget = self.budget.saturating_sub(ROW_COST + body.data.len() / 1024);
         Some(body.expires_at().unwrap_or(NEVER))
+    }
+
+    /// Adds the next messages of an inbox to the load, for this part of the budget.
+    fn request(&mut self, id: SessionId, mut slots: impl Iterator<Item = (InboxSeq, Slot)>, part: usize) {
+        let Some(load) = self.load.as_mut().filter(|_| part > 0) else { return };
+        if load.inboxes.last() != Some(&id) {
+            load.inboxes.push(id);
+        }
+        let rest = self.budget - part;
+        while self.budget > rest
+            && let Some((_, slot)) = slots.next()
+        {
+            let row_cost = if load.add(&slot, self.state) { ROW_COST + slot.size as usize / 1024 } else { 0 };
+            self.budget = self.budget.saturating_sub(1 + row_cost);
+        }
     }
 }
 
@@ -176,10 +228,16 @@ mod tests {
         reads: Cell<usize>,
     }
 
-    impl ReadBody for Disk {
-        fn body(&self, id: u64) -> Option<Body> {
-            self.reads.set(self.reads.get() + 1);
-            self.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
+    impl Disk {
+        /// Does one turn with its load, and returns the operations.
+        fn search(&self, expiry: &mut Expiry, state: &ShardState, sent: &SentMessages, now: u64) -> Vec<Operation> {
+            let (mut operations, load) = expiry.search(state, sent, now);
+            let loaded = load.read(|id| {
+                self.reads.set(self.reads.get() + 1);
+                self.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
+            });
+            operations.extend(expiry.on_loaded(&loaded, state, sent, now));
+            operations
         }
     }
 
@@ -225,7 +283,7 @@ mod tests {
         let (mut expiry, sent) = (Expiry::default(), SentMessages::new(&state));
         for (time, left) in [(9999, 3000), (10_000, 2250), (20_000, 1500)] {
             for turn in 0..6 {
-                let operations = expiry.search(&state, &disk, &sent, time);
+                let operations = disk.search(&mut expiry, &state, &sent, time);
                 assert!(disk.reads.take() <= if turn < 5 { 1024 } else { 0 }, "{time}, {turn}");
                 state.apply(Entry { time, operations }, &mut disk.rows);
             }
@@ -240,17 +298,19 @@ mod tests {
         for (backlogs, found) in [(2 * bytes, 0), (bytes + bytes / 20, 1), (0, 1)] {
             let operations = vec![Operation::LimitQueues(QueueLimits { backlogs, all: 4 * bytes })];
             state.apply(Entry { time: 1000, operations }, &mut disk.rows);
-            assert_eq!(Expiry::default().search(&state, &disk, &sent, 1000).len(), found, "{backlogs}");
+            assert_eq!(disk.search(&mut Expiry::default(), &state, &sent, 1000).len(), found, "{backlogs}");
         }
     }
 
     #[test]
     fn messages_that_were_sent_cost_their_decoding_once() {
-        let (state, disk) = full(QoS::AtLeastOnce, &[Some(1); 100]);
+        let (state, _) = full(QoS::AtLeastOnce, &[Some(1); 100]);
         let mut sent = SentMessages::new(&state);
         sent.note(1, InboxSeq::new(100), &state);
-        let (mut turn, mut pass) =
-            (Turn { state: &state, bodies: &disk, sent: &sent, now: 1000, budget: BUDGET }, Pass::NEW);
+        let (mut turn, mut pass) = (
+            Turn { state: &state, loaded: &Loaded::default(), sent: &sent, now: 1000, budget: BUDGET, load: None },
+            Pass::NEW,
+        );
         let costs = [(); 2].map(|()| {
             let decoded = Cell::new(0);
             assert_eq!(turn.search(1, state.session(1).unwrap(), &mut pass, &decoded), []);
@@ -266,11 +326,11 @@ mod tests {
         sent.note(1, InboxSeq::new(1), &state);
         let expected =
             Operation::DropExpired { session: 1, owner: OwnerEpoch::FIRST, sequences: vec![InboxSeq::new(1)] };
-        assert_eq!(Expiry::default().search(&state, &disk, &sent, 1000), [expected]);
+        assert_eq!(disk.search(&mut Expiry::default(), &state, &sent, 1000), [expected]);
         let (state, disk) = full(QoS::ExactlyOnce, &[Some(1); 129]);
         let of_new_leader = SentMessages::new(&state);
         let expected =
             Operation::DropExpired { session: 1, owner: OwnerEpoch::FIRST, sequences: vec![InboxSeq::new(128)] };
-        assert_eq!(Expiry::default().search(&state, &disk, &of_new_leader, 1000), [expected]);
+        assert_eq!(disk.search(&mut Expiry::default(), &state, &of_new_leader, 1000), [expected]);
     }
 }

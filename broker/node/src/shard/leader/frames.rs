@@ -125,7 +125,7 @@ impl Leader {
         let output = {
             let state = self.replica.state.lock();
             let reading = term.readings.is_reading(&client).then(|| state.session_of(&client)).flatten();
-            let output = term.deliveries.acknowledge(client, owner, sequences, &state, &term.bodies);
+            let output = term.deliveries.acknowledge(client, owner, sequences, &state);
             // A reading waits until its last slice is sent, or until the inbox has room. So the commit must not wait for another operation.
             if let Some((id, _)) = reading {
                 self.wake_readings(term, &state, id);
@@ -143,12 +143,11 @@ impl Leader {
         let (client, owner) = (held.client.clone(), held.owner);
         let (awaiting, output) = {
             let state = self.replica.state.lock();
-            (state.awaiting(&client, owner), term.deliveries.open(link, held, &state, &term.bodies))
+            (state.awaiting(&client, owner), term.deliveries.open(link, held, &state))
         };
         // Retained messages that an earlier leader or connection did not deliver.
         if !awaiting.is_empty() {
             term.routes.wait(Waiting { owner, filters: awaiting.clone(), answer: None, retained: (client, awaiting) });
-            self.advance(term);
         }
         note_acknowledged(term);
         send_all(term, output);

@@ -9,6 +9,7 @@ mod context;
 mod delivery;
 mod expiry;
 mod frames;
+mod loads;
 mod memory;
 mod qos0;
 mod retained;
@@ -16,13 +17,14 @@ mod routes;
 mod sent;
 mod shares;
 mod timers;
+mod turn;
 mod wills;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_core::shard::{Effect, Operation, Slot};
+use covey_core::shard::Effect;
 use covey_mqtt::budget::Budget;
 use covey_raft::{Leadership, Pipeline, RaftGroups};
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
@@ -30,36 +32,33 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-pub(crate) use bodies::StoredBodies;
 pub(crate) use context::LeaderContext;
+pub(crate) use loads::StoredBodies;
 pub(crate) use memory::Memory;
 
 use audit::Audit;
-use batch::{Batch, Waiter};
-use bodies::{charge_texts, item};
+use batch::Batch;
 use delivery::{Deliveries, Output};
 use expiry::Expiry;
+use loads::Loads;
 use memory::Limits;
 use qos0::HeldCopies;
 use retained::Readings;
 use routes::Routes;
-use sent::Sent;
 use shares::Shares;
 use timers::DueSessions;
+use turn::Input;
 use wills::Wills;
 
 use super::link::{Inbound, LinkId};
 use super::wire::{FromShard, ToShard};
 use crate::membership::FormatLevel;
 use crate::state::{MetaReplica, ShardReplica};
+use crate::turn::Turn;
 use crate::window::window;
 
 /// Longest time that acknowledgements wait for another operation before they get an entry of their own.
 const ACK_MAX_DELAY: Duration = Duration::from_millis(200);
-/// Pause before a message is read again for which its link had no room. A fast link takes a full window in this time.
-const RESUME_DELAY: Duration = Duration::from_millis(5);
-/// Time after which a turn takes no further input. A QoS 0 message is matched here, and can match thousands of filters.
-const INPUT_TURN: Duration = Duration::from_millis(2);
 /// Pause before the leader begins again if it still leads: when Raft rejected an entry on an overloaded machine, all
 /// nodes resend, which adds to the load.
 const REENTRY_DELAY: Duration = Duration::from_millis(100);
@@ -104,8 +103,8 @@ struct Term {
     format_level: u32,
     /// Limits of the memory that the shard takes.
     limits: Limits,
-    /// Reads message bodies that are not in memory.
-    bodies: StoredBodies,
+    /// Message bodies that are being read from the disk.
+    loads: Loads,
     /// Open links, from this node and from others.
     links: HashMap<LinkId, LinkState>,
     /// Operations on their way into the log.
@@ -184,7 +183,7 @@ impl Leader {
         let mut leadership = self.raft.leadership(GroupId::shard(self.shard));
         let mut changes = self.meta.changes();
         let (mut tick, mut unload) = (ticks(Duration::from_secs(1)), ticks(UNLOAD_INTERVAL));
-        let (mut term, mut former): (Option<Term>, Option<Former>) = (None, None);
+        let (mut term, mut former, mut turn): (Option<Term>, Option<Former>, Turn) = Default::default();
         loop {
             let now = *leadership.borrow_and_update();
             if !term.as_ref().is_some_and(|term| now.ours && term.number == now.term) {
@@ -209,110 +208,31 @@ impl Leader {
             let acknowledge_at = current.acknowledge_at.filter(|_| !current.batch.is_due());
             let reports_end = current.shares.reports_end();
             current.deliveries.advance(current.batch.time());
-            let lost = tokio::select! {
+            let input = tokio::select! {
                 () = self.shutdown.cancelled() => return,
-                _ = leadership.changed() => false,
-                Some(inbound) = self.inbound.recv() => { self.on_inbound(current, inbound); false }
-                Some(effects) = self.effects.recv() => { self.on_effects(current, effects); false }
-                completed = current.batch.next() => !self.on_completed(current, completed),
-                step = current.routes.next() => !self.on_step(current, step),
-                Some(slice) = current.readings.next() => { self.on_slice_read(current, slice); false }
-                Some(progress) = current.wills.next() => { self.on_will(current, progress); false }
-                Some(answer) = current.audit.answer() => { audit::on_answer(current, answer); false }
-                _ = changes.changed() => { self.watch_nodes(current); false }
-                _ = tick.tick() => {
-                    self.watch_timers(current);
-                    self.watch_nodes(current);
-                    self.ask_about_members(current);
-                    self.is_stuck(current)
-                }
-                () = sleep_until(acknowledge_at) => { current.batch.ask_for_round(); false }
-                () = sleep_until(current.resume_at) => { self.resume_deliveries(current); false }
-                () = sleep_until(reports_end) => { current.shares.end_reports(&self.replica.state.lock()); false }
+                _ = leadership.changed() => continue,
+                Some(inbound) = self.inbound.recv() => Input::Inbound(inbound),
+                Some(effects) = self.effects.recv() => Input::Effects(effects),
+                completed = current.batch.next() => Input::Completed(completed),
+                step = current.routes.next() => Input::Step(step),
+                Some(slice) = current.readings.next() => Input::Slice(slice),
+                Some((consumer, loaded)) = current.loads.next() => Input::Loaded(consumer, loaded),
+                Some(progress) = current.wills.next() => Input::Will(progress),
+                Some(answer) = current.audit.answer() => Input::Audit(answer),
+                _ = changes.changed() => Input::Members,
+                _ = tick.tick() => Input::Tick,
+                () = sleep_until(acknowledge_at) => Input::AcknowledgementsDue,
+                () = sleep_until(current.resume_at) => Input::Resume,
+                () = sleep_until(reports_end) => Input::ReportsEnd,
             };
-            if lost {
+            if !turn.run(|| self.take_turn(current, input)).await {
                 debug!(shard = self.shard.get(), "term ended; the links are closed");
                 former = self.end(&mut term);
                 tokio::select! {
                     () = self.shutdown.cancelled() => return,
-                    () = tokio::time::sleep(REENTRY_DELAY) => continue,
+                    () = tokio::time::sleep(REENTRY_DELAY) => {}
                 }
             }
-            self.complete_turn(current).await;
-        }
-    }
-
-    /// Does what the handled input has made possible.
-    fn finish_turn(&self, term: &mut Term) {
-        self.hand_out(term);
-        match term.deliveries.take_expired() {
-            0 => {}
-            count => self.context.on_expired(count),
-        }
-        let has_postponed = term.deliveries.has_postponed() || term.shares.has_postponed() || !term.held.is_empty();
-        if term.resume_at.is_none() && has_postponed {
-            term.resume_at = Some(tokio::time::Instant::now() + RESUME_DELAY);
-        }
-        self.update_level(term);
-        self.update_limits(term);
-        term.batch.propose(&term.pipeline, &self.replica.state, || {
-            term.acknowledge_at = None;
-            let collected = term.deliveries.take_acknowledged();
-            collected.map(|(client, owner, ranges)| Operation::Acknowledge { client, owner, ranges }).collect()
-        });
-    }
-
-    fn resume_deliveries(&self, term: &mut Term) {
-        term.resume_at = None;
-        term.shares.resume();
-        let output = term.deliveries.resume(&self.replica.state.lock(), &term.bodies);
-        note_acknowledged(term);
-        send_all(term, output);
-        self.release_copies(term);
-    }
-
-    /// Handles queued input, up to 1024 items, so that the batch grows with the load, and finishes the turn. Other tasks run next
-    /// if the input has taken [`INPUT_TURN`].
-    async fn complete_turn(&mut self, term: &mut Term) {
-        let (began, mut is_cut_short) = (tokio::time::Instant::now(), false);
-        for _ in 0..1024 {
-            let Ok(inbound) = self.inbound.try_recv() else { break };
-            self.on_inbound(term, inbound);
-            if began.elapsed() >= INPUT_TURN {
-                is_cut_short = true;
-                break;
-            }
-        }
-        self.finish_turn(term);
-        if is_cut_short {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    /// Gives messages of shares to members with room.
-    fn hand_out(&self, term: &mut Term) {
-        while term.shares.is_due() {
-            let (now, bodies) = (term.batch.time(), &term.bodies);
-            let mut handed = {
-                let state = self.replica.state.lock();
-                // Another member gets nothing that has expired.
-                let read = |link, sequence, slot: &Slot, dup| {
-                    let window = &term.links.get(&link).ok_or(())?.share_window;
-                    item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, bodies, window)
-                };
-                term.shares.hand_out(&state, read)
-            };
-            for (share, sequences) in handed.expired {
-                self.context.on_expired(sequences.len() as u64);
-                let client = Box::default();
-                term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
-            }
-            for (link, frame) in &mut handed.output {
-                if let (Some(link), FromShard::DeliverShared(delivery)) = (term.links.get(link), frame) {
-                    charge_texts(delivery, &link.share_window);
-                }
-            }
-            send_all(term, handed.output);
         }
     }
 
@@ -334,7 +254,7 @@ impl Leader {
             pipeline: self.raft.pipeline(group, leadership.term),
             format_level: state.format_level(),
             limits: Limits::of(&state, held),
-            bodies: self.bodies.clone(),
+            loads: Loads::default(),
             links: HashMap::new(),
             batch: Batch::new(state.time()),
             deliveries: Deliveries::new(&state),

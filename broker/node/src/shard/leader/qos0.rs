@@ -25,7 +25,7 @@ use crate::window::{forward_qos0, frames_for, window};
 const MAX_HELD_BYTES: usize = 192 << 10;
 /// Most sessions with held messages. The leader looks at each of them every few milliseconds.
 const MAX_HELD_SESSIONS: usize = 1024;
-/// Longest time that a message is held. It exceeds the time after which a leader gives up on an entry.
+/// Longest time that a message is held. It exceeds the time after which a leader gives up on an entry of ordinary size.
 const MAX_HELD_TIME: Duration = Duration::from_secs(15);
 
 /// A message that is delivered at QoS 0.
@@ -191,7 +191,9 @@ impl Leader {
 
     /// Sends a message to receivers on one link, if that has room.
     fn send_qos0(&self, term: &mut Term, receivers: &mut [Receiver], retain: bool, expiry: Option<u32>, body: &[u8]) {
-        let Some(link) = receivers.first().and_then(|receiver| term.links.get(&receiver.link)) else { return };
+        let Some(link) = receivers.first().and_then(|receiver| term.links.get(&receiver.link)) else {
+            return receivers.iter().for_each(|_| self.context.on_unreachable());
+        };
         let frames = receivers
             .iter()
             .map(|receiver| frames_for(receiver.client.len() + size_of_val(receiver.identifiers.as_slice())))
@@ -217,6 +219,11 @@ impl Leader {
             } else if let (Some((link, owner)), Some(session)) = (term.deliveries.link_of(id), state.session(id)) {
                 let (client, identifiers) = (session.profile.client.clone(), identifiers.to_vec());
                 receivers.push(Receiver { link, session: Some(id), client, owner, retain_as_published, identifiers });
+            } else if let Some(holder) = state.session(id).and_then(|session| session.profile.holder)
+                // With a link, the connection is just being opened.
+                && !term.links.values().any(|link| link.node == Some((holder.node, holder.epoch)))
+            {
+                self.context.on_unreachable();
             }
         };
         state.qos0_matches(message.topic, message.publisher, message.receivers, visit);

@@ -6,11 +6,12 @@ use covey_core::shard::{Operation, Session, SessionId, ShardState};
 use tracing::warn;
 
 use super::batch::{Batch, Waiter};
+use super::loads::Consumer;
 use super::{Leader, LinkState, Term};
 use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
 
-/// If an entry has no result within this time, the leader drops its state and closes all links, so that nodes resend.
+/// If the oldest entry has no result within this time and that for its bytes, the leader drops its state and closes all links, so that nodes resend.
 /// Resends are deduplicated.
 const ENTRY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most bytes of the exactly-once keys of wills, and of those of QoS 2 publishers: about 50,000 each.
@@ -62,9 +63,7 @@ pub(super) fn due_operation(session: &Session, now: u64) -> Option<Operation> {
 /// Queues a slice of [`DueSessions`]. The outcome of its last operation continues the pass.
 fn push_slice(batch: &mut Batch, mut slice: Vec<Operation>) {
     let Some(last) = slice.pop() else { return };
-    for operation in slice {
-        batch.push(operation, Waiter::None);
-    }
+    batch.push_all(slice);
     batch.push(last, Waiter::DueSessions);
 }
 
@@ -97,9 +96,11 @@ impl Leader {
             term.batch.push(forget, Waiter::None);
         }
         if self.format_level.is_at_least(FormatLevel::DROP_EXPIRED) {
-            for operation in term.expiry.search(&state, &term.bodies, term.deliveries.sent(), now) {
-                term.batch.push(operation, Waiter::None);
-            }
+            term.loads.start(Consumer::Expiry, &self.bodies, || {
+                let (expired, load) = term.expiry.search(&state, term.deliveries.sent(), now);
+                term.batch.push_all(expired);
+                load
+            });
         }
         if term.format_level >= FormatLevel::BOUNDED_ENTRIES && !term.batch.is_due() && is_time_due(&state, now) {
             term.batch.push(Operation::Sweep, Waiter::None);
@@ -149,8 +150,9 @@ impl Leader {
 
     /// Proposes the end of epochs that meta has ended and this shard does not know to be over.
     pub(super) fn watch_nodes(&self, term: &mut Term) {
-        let meta = self.meta.state.read();
+        // In the order in which the routes take these locks.
         let state = self.replica.state.lock();
+        let meta = self.meta.state.read();
         for (node, member) in meta.members() {
             let known = state.ended_epoch(node);
             if let Some(epoch) = member.ended.filter(|ended| Some(*ended) > known) {

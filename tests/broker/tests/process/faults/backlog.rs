@@ -1,4 +1,6 @@
-//! A long queue is drained without the memory of a broker growing: 10,000 messages, or `COVEY_TEST_BACKLOG`.
+//! A long queue is drained without the memory of a broker growing, and without its shard waiting for the disk.
+
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use covey_codec::{Packet, QoS, ReasonCode};
@@ -6,7 +8,7 @@ use covey_tests::Result;
 use covey_tests::client::{Client, Options};
 use tokio::time::Instant;
 
-use super::cluster::{BROKERS, Cluster};
+use super::cluster::{BROKERS, Cluster, Switch};
 use super::ledger::Ledger;
 use super::load::{durable, number_of, numbered};
 use super::{LIMIT, setting};
@@ -68,10 +70,53 @@ async fn fill_and_drain(cluster: &Cluster, ledger: &Ledger, messages: u64) -> Re
     Ok(())
 }
 
+/// With 10,000 messages, or `COVEY_TEST_BACKLOG`.
 #[tokio::test]
 async fn a_backlog_is_drained_with_flat_memory() -> Result<()> {
     let cluster = Cluster::start(VOLUME).await?;
     let ledger = Ledger::default();
     let outcome = Box::pin(fill_and_drain(&cluster, &ledger, setting("COVEY_TEST_BACKLOG")?.unwrap_or(10_000))).await;
     cluster.finish(ledger.judge(outcome)).await
+}
+
+/// Lets a worker return to a backlog while no read of the disk returns. The shard must commit its next SUBSCRIBE meanwhile.
+async fn drain_with_hung_reads(cluster: &Cluster, filter: &str) -> Result<()> {
+    // More than the cache of the shard takes, and more than a checkpoint leaves in memory.
+    let mut payloads = (0..150).map(|number| format!("{number:03}").repeat(70_000));
+    let (address, options) = (cluster.local.address(0), durable("worker"));
+    let (mut worker, _) = Client::admitted(&address, &options).await?;
+    worker.subscribe(filter).await?;
+    worker.leave().await?;
+    let (mut publisher, _) = Client::admitted(&address, &Options::nobody("publisher")).await?;
+    for payload in payloads.clone() {
+        ensure!(publisher.publish(TOPIC, &payload).await? == ReasonCode::Success);
+    }
+
+    let set_hang = |value| BROKERS.into_iter().try_for_each(|broker| cluster.set(broker, Switch::ReadsHang, value));
+    set_hang(1)?;
+    let (mut worker, _) = Client::admitted(&address, &options).await?;
+    while let Some((_, payload)) = worker.message(Duration::from_secs(2)).await? {
+        ensure!(Some(payload) == payloads.next());
+    }
+    ensure!(payloads.size_hint().0 > 0, "no message was on the disk");
+    ensure!(worker.subscribe(filter).await.context("while reads hang")? == ReasonCode::GrantedQos1);
+    set_hang(0)?;
+    for payload in payloads {
+        ensure!(worker.message(LIMIT).await?.is_some_and(|(_, arrived)| arrived == payload), "{payload:.3}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_shard_commits_while_the_backlog_of_a_session_is_read_from_a_slow_disk() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let outcome = Box::pin(drain_with_hung_reads(&cluster, TOPIC)).await;
+    cluster.finish(outcome).await
+}
+
+#[tokio::test]
+async fn a_shard_commits_while_the_backlog_of_a_share_is_read_from_a_slow_disk() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let outcome = Box::pin(drain_with_hung_reads(&cluster, &format!("$share/workers/{TOPIC}"))).await;
+    cluster.finish(outcome).await
 }

@@ -58,6 +58,8 @@ pub(super) enum Switch {
     LostTo(usize),
     /// Not 0: no host name resolves.
     NoNames,
+    /// Not 0: reads of the log and of the state store do not return.
+    ReadsHang,
 }
 
 /// A running cluster.
@@ -125,6 +127,7 @@ impl Cluster {
             Switch::ClockOffset => 3,
             Switch::LostTo(other) => 4 + u64::try_from(other)?,
             Switch::NoNames => 7,
+            Switch::ReadsHang => 8,
         };
         Ok(self.switches[broker].write_all_at(&value.to_ne_bytes(), position * 8)?)
     }

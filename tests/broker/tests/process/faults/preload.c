@@ -20,7 +20,7 @@
 #include <unistd.h>
 
 struct switches {
-  _Atomic int64_t hits, sync_error, sync_delay_ms, clock_offset_s, lost_ports[3], no_names;
+  _Atomic int64_t hits, sync_error, sync_delay_ms, clock_offset_s, lost_ports[3], no_names, reads_hang;
 };
 
 static struct switches none, *switches = &none;
@@ -50,6 +50,12 @@ static int sync_by(long call, int file) {
 
 int fsync(int file) { return sync_by(SYS_fsync, file); }
 int fdatasync(int file) { return sync_by(SYS_fdatasync, file); }
+
+ssize_t pread64(int file, void *bytes, size_t size, off64_t offset) {
+  if (switches->reads_hang) switches->hits++;
+  while (switches->reads_hang) usleep(10 * 1000);
+  return syscall(SYS_pread64, file, bytes, size, offset);
+}
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
   // The allocator reads the clock before `attach` has run.

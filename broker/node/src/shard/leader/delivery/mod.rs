@@ -10,7 +10,8 @@ use covey_core::shard::{ENTRY_WORK, Session, SessionId, ShardState};
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 
-use super::bodies::{ReadBody, item};
+use super::bodies::{Wait, item};
+use super::loads::{Load, Loaded, Room, Unloaded, has_room_for_load};
 use super::sent::{Sent, SentMessages, awaits_pubrec};
 use crate::session::PACKET_IDS;
 use crate::shard::link::LinkId;
@@ -21,7 +22,7 @@ use crate::window::window;
 pub(super) const MAX_WINDOW: u16 = 128;
 /// Bytes of unacknowledged deliveries of one session from which on nothing more is sent.
 const MAX_UNACKNOWLEDGED_BYTES: usize = 1 << 20;
-/// Budget for expired messages between two calls of [`Deliveries::resume`]. A message costs 1, and 1 more per 4 KiB. They take no
+/// Budget for expired messages between two calls of [`Deliveries::resume`] or [`Deliveries::on_loaded`]. A message costs 1, and 1 more per 4 KiB. They take no
 /// room in a window, so without it a client that returns would have its whole inbox read in one turn, under the lock of the state.
 const EXPIRED_BUDGET: u64 = 1024;
 
@@ -48,7 +49,7 @@ struct Outgoing {
     unreceived: Vec<InboxSeq>,
     /// Window of its link.
     read_window: Budget,
-    /// Whether it is among those that wait until a message can be read.
+    /// Whether it is among those that wait for another attempt.
     is_postponed: bool,
     /// Sequence number up to which the inbox was searched for messages with the retain flag.
     searched: InboxSeq,
@@ -63,6 +64,17 @@ impl Outgoing {
         self.unacknowledged.len() < self.window
             && self.bytes < MAX_UNACKNOWLEDGED_BYTES
             && sequence.since(session.inbox.head()) < PACKET_IDS
+    }
+
+    /// Notes that it waits for another attempt. Returns `false` if it did so before.
+    fn postpone(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_postponed, true)
+    }
+
+    /// Returns what is left of the window.
+    fn room(&self) -> Room {
+        let messages = self.window.saturating_sub(self.unacknowledged.len());
+        Room { messages, bytes: MAX_UNACKNOWLEDGED_BYTES.saturating_sub(self.bytes) }
     }
 
     /// Returns whether the next QoS 2 message may be sent. A new leader completes only the first [`MAX_WINDOW`] of the inbox that have
@@ -94,8 +106,10 @@ pub(super) struct Deliveries {
     /// By link: counts the messages that the link has not taken. Without it a node that
     /// attaches would have a megabyte read for each of its sessions at once.
     read_windows: HashMap<LinkId, Budget>,
-    /// Sessions that wait until a message can be read, in the order in which they began to.
+    /// Sessions that wait for another attempt, in the order in which they began to.
     postponed: VecDeque<SessionId>,
+    /// Sessions that wait for a load.
+    unloaded: Unloaded,
     /// What was sent to the sessions, over all their connections.
     sent: SentMessages,
     /// Sequence numbers to be committed as acknowledged or expired, by client id and owner epoch.
@@ -129,13 +143,7 @@ impl Deliveries {
 
     /// Starts deliveries to a holder. The returned frames are its first deliveries, or `Lost` if it no longer holds
     /// the session.
-    pub(super) fn open(
-        &mut self,
-        link: LinkId,
-        held: HeldSession,
-        state: &ShardState,
-        bodies: &impl ReadBody,
-    ) -> Vec<Output> {
+    pub(super) fn open(&mut self, link: LinkId, held: HeldSession, state: &ShardState) -> Vec<Output> {
         let Some((id, session)) = state.session_of(&held.client) else {
             return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
         };
@@ -163,7 +171,7 @@ impl Deliveries {
                 },
             );
         }
-        self.pump(id, state, bodies)
+        self.pump(id, state)
     }
 
     /// Stops deliveries to this owner and to older ones. Their acknowledgements that are not committed are dropped.
@@ -196,7 +204,7 @@ impl Deliveries {
     }
 
     /// Returns deliveries of the sessions that were postponed, as far as that is possible now. Renews [`EXPIRED_BUDGET`].
-    pub(super) fn resume(&mut self, state: &ShardState, bodies: &impl ReadBody) -> Vec<Output> {
+    pub(super) fn resume(&mut self, state: &ShardState) -> Vec<Output> {
         self.expired_cost = 0;
         let mut output = Vec::new();
         for id in std::mem::take(&mut self.postponed) {
@@ -205,8 +213,36 @@ impl Deliveries {
                 self.postponed.push_back(id);
             } else {
                 outgoing.is_postponed = false;
-                output.extend(self.pump(id, state, bodies));
+                output.extend(self.pump(id, state));
             }
+        }
+        output
+    }
+
+    /// Returns whether sessions wait for [`select`](Self::select).
+    pub(super) fn has_unloaded(&self) -> bool {
+        !self.unloaded.is_empty()
+    }
+
+    /// Returns a load for the next sessions that wait. Those whose link has no room for it are postponed.
+    pub(super) fn select(&mut self, state: &ShardState) -> Load {
+        self.unloaded.select(state, |id| {
+            let (outgoing, session) = (self.sessions.get_mut(&id)?, state.session(id)?);
+            if !has_room_for_load(&outgoing.read_window) {
+                self.postponed.extend(outgoing.postpone().then_some(id));
+                return None;
+            }
+            Some((session.inbox.from(outgoing.next).map(|(_, slot)| slot), outgoing.room()))
+        })
+    }
+
+    /// Returns deliveries of the sessions that have waited for a load. Renews [`EXPIRED_BUDGET`].
+    pub(super) fn on_loaded(&mut self, loaded: &Loaded, state: &ShardState) -> Vec<Output> {
+        self.expired_cost = 0;
+        let mut output = Vec::new();
+        for id in &loaded.inboxes {
+            self.unloaded.remove(*id);
+            output.extend(self.pump_with(loaded, *id, state));
         }
         output
     }
@@ -218,7 +254,6 @@ impl Deliveries {
         owner: OwnerEpoch,
         sequences: Vec<InboxSeq>,
         state: &ShardState,
-        bodies: &impl ReadBody,
     ) -> Vec<Output> {
         let id = state.session_of(&client).map(|(id, _)| id);
         if let Some(outgoing) = id.and_then(|id| self.sessions.get_mut(&id)).filter(|known| known.owner == owner) {
@@ -227,7 +262,7 @@ impl Deliveries {
             }
         }
         self.acknowledged.entry((client, owner)).or_default().extend(sequences);
-        id.map(|id| self.pump(id, state, bodies)).unwrap_or_default()
+        id.map(|id| self.pump(id, state)).unwrap_or_default()
     }
 
     /// Returns whether acknowledgements wait to be committed.
@@ -275,8 +310,12 @@ impl Deliveries {
         first_unsent.is_none_or(|(sequence, _)| sequence >= end)
     }
 
-    /// Returns the deliveries that the window allows now.
-    pub(super) fn pump(&mut self, id: SessionId, state: &ShardState, bodies: &impl ReadBody) -> Vec<Output> {
+    /// Returns the deliveries that the window allows now, as far as their bodies are in the cache.
+    pub(super) fn pump(&mut self, id: SessionId, state: &ShardState) -> Vec<Output> {
+        self.pump_with(&Loaded::default(), id, state)
+    }
+
+    fn pump_with(&mut self, loaded: &Loaded, id: SessionId, state: &ShardState) -> Vec<Output> {
         let (Some(outgoing), Some(session)) = (self.sessions.get_mut(&id), state.session(id)) else {
             return Vec::new();
         };
@@ -288,16 +327,16 @@ impl Deliveries {
         if outgoing.unreceived.len() > usize::from(MAX_WINDOW) {
             outgoing.forget_received(session);
         }
-        let (mut items, mut expired, mut is_cut_short) = (Vec::new(), Vec::new(), false);
+        let (mut items, mut expired, mut wait) = (Vec::new(), Vec::new(), None);
         for (sequence, slot) in session.inbox.from(outgoing.next) {
-            if is_cut_short || !outgoing.has_room(sequence, session) {
+            if wait.is_some() || !outgoing.has_room(sequence, session) {
                 break;
             }
             let sent = self.sent.before(id, session, sequence, &slot);
             let is_inherited =
                 sent != Sent::Yes && outgoing.inherited < MAX_WINDOW && self.sent.may_have_begun(id, sequence, &slot);
             let assumed = if is_inherited { Sent::Yes } else { sent };
-            match item(sequence, &slot, assumed, self.now, state, bodies, &outgoing.read_window) {
+            match item(sequence, &slot, assumed, self.now, state, loaded, &outgoing.read_window) {
                 Ok(Some(_)) if awaits_pubrec(&slot) && !outgoing.may_begin_qos2(session) => break,
                 Ok(Some(item)) => {
                     outgoing.inherited += u16::from(is_inherited);
@@ -310,19 +349,20 @@ impl Deliveries {
                 Ok(None) => {
                     expired.push(sequence);
                     self.expired_cost += 1 + u64::from(slot.size) / 4096;
-                    is_cut_short = self.expired_cost >= EXPIRED_BUDGET;
+                    wait = (self.expired_cost >= EXPIRED_BUDGET).then_some(Wait::Retry);
                 }
-                // The link has no room, or the body's row is not readable yet.
-                Err(()) => {
-                    is_cut_short = true;
+                Err(reason) => {
+                    wait = Some(reason);
                     break;
                 }
             }
             outgoing.next = sequence.next();
             outgoing.unreceived.extend(awaits_pubrec(&slot).then_some(sequence));
         }
-        if is_cut_short && !std::mem::replace(&mut outgoing.is_postponed, true) {
-            self.postponed.push_back(id);
+        match wait {
+            Some(Wait::Load) => self.unloaded.push(id, expired.len()),
+            Some(Wait::Retry) => self.postponed.extend(outgoing.postpone().then_some(id)),
+            None => {}
         }
         self.expired += expired.len() as u64;
         if !expired.is_empty() {

@@ -9,24 +9,6 @@ use covey_types::{ConnectionId, NodeEpoch, NodeId};
 
 use super::*;
 
-/// All messages are in memory.
-struct NoRows;
-
-impl ReadBody for NoRows {
-    fn body(&self, _id: u64) -> Option<Body> {
-        None
-    }
-}
-
-/// Each message is on the disk and has 3 MiB.
-struct LargeRows;
-
-impl ReadBody for LargeRows {
-    fn body(&self, _id: u64) -> Option<Body> {
-        Some(Body { topic: "a".into(), arrived: 0, expiry: None, data: vec![0; 3 << 20].into() })
-    }
-}
-
 /// A shard with one session, and the deliveries of its leader.
 struct World {
     state: ShardState,
@@ -37,6 +19,8 @@ struct World {
     published: u64,
     /// QoS of the messages that are published.
     qos: QoS,
+    /// Their body.
+    body: Bytes,
 }
 
 impl World {
@@ -52,6 +36,7 @@ impl World {
             connections: 0,
             published: 0,
             qos: QoS::AtLeastOnce,
+            body: Bytes::from_static(b"body"),
         };
         assert_eq!(world.connect(window), []);
         let options = Options { qos: QoS::ExactlyOnce, no_local: false, retain_as_published: false, identifier: None };
@@ -82,7 +67,7 @@ impl World {
         let Outcome::Claimed(claimed) = self.apply(Operation::Claim(claim)) else { panic!("it is not claimed") };
         self.owner = claimed.owner;
         let held = HeldSession { client: "c".into(), owner: self.owner, window };
-        items(self.deliveries.open(1, held, &self.state, &NoRows))
+        items(self.deliveries.open(1, held, &self.state))
     }
 
     /// Publishes messages and returns what is sent.
@@ -99,18 +84,35 @@ impl World {
                 expiry,
                 retained_index: None,
                 once: None,
-                body: Bytes::from_static(b"body"),
+                body: self.body.clone(),
             };
             self.apply(Operation::Enqueue(Enqueue { sender, publication }));
         }
         let (id, _) = self.state.session_of("c").unwrap();
-        items(self.deliveries.pump(id, &self.state, &NoRows))
+        items(self.deliveries.pump(id, &self.state))
     }
 
     /// Acknowledges messages and returns what is sent then.
     fn acknowledge(&mut self, sent: &[Item]) -> Vec<Item> {
         let sequences = sent.iter().map(|item| item.sequence).collect();
-        items(self.deliveries.acknowledge("c".into(), self.owner, sequences, &self.state, &NoRows))
+        items(self.deliveries.acknowledge("c".into(), self.owner, sequences, &self.state))
+    }
+
+    /// Restarts the shard, so that no body is in its cache, and connects the client.
+    fn restart(&mut self, window: u16) {
+        self.state = ShardState::restore(self.rows.clone()).unwrap();
+        self.deliveries = Deliveries::new(&self.state);
+        assert_eq!(self.connect(window), []);
+    }
+
+    /// Does one load. Returns the number of rows that it has read, and what is sent.
+    fn load(&mut self) -> (usize, Vec<Item>) {
+        let reads = std::cell::Cell::new(0);
+        let loaded = self.deliveries.select(&self.state).read(|id| {
+            reads.update(|reads| reads + 1);
+            self.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
+        });
+        (reads.get(), items(self.deliveries.on_loaded(&loaded, &self.state)))
     }
 
     /// Commits the acknowledgements and returns what is sent then.
@@ -171,7 +173,7 @@ fn a_long_run_of_expired_messages_is_skipped_over_several_turns() {
     world.deliveries.advance(11_000);
     assert_eq!(world.acknowledge(&first), []);
     assert_eq!(world.deliveries.take_expired(), EXPIRED_BUDGET);
-    assert_eq!(flags(&items(world.deliveries.resume(&world.state, &NoRows))), [(EXPIRED_BUDGET + 11, false)]);
+    assert_eq!(flags(&items(world.deliveries.resume(&world.state))), [(EXPIRED_BUDGET + 11, false)]);
     assert_eq!(world.deliveries.take_expired(), 10);
     assert!(!world.deliveries.has_postponed());
 }
@@ -211,7 +213,7 @@ fn deliveries_go_on_behind_more_expired_messages_than_there_are_packet_ids() {
     assert_eq!(world.publish(PACKET_IDS, Some(10)), []);
     assert_eq!(world.publish(1, None), []);
     while world.deliveries.has_postponed() {
-        assert_eq!(items(world.deliveries.resume(&world.state, &NoRows)), []);
+        assert_eq!(items(world.deliveries.resume(&world.state)), []);
     }
     assert_eq!(flags(&world.commit()), [(PACKET_IDS, false)]);
 }
@@ -228,7 +230,7 @@ fn an_expired_qos_2_delivery_that_the_current_connection_may_have_begun_is_left_
         world.deliveries.advance(11_000);
         let held = HeldSession { client: "c".into(), owner: world.owner, window: MAX_WINDOW };
         let again: Vec<_> = begun.into_iter().map(|item| Item { dup: false, expiry: Some(0), ..item }).collect();
-        assert_eq!(items(world.deliveries.open(2, held, &world.state, &NoRows)), again);
+        assert_eq!(items(world.deliveries.open(2, held, &world.state)), again);
         assert!(!world.deliveries.has_acknowledged());
         assert_eq!(world.acknowledge(&again), []);
         assert_eq!(world.deliveries.take_expired(), 72, "these were behind the window");
@@ -269,25 +271,66 @@ fn only_the_deliveries_to_the_owner_that_has_lost_its_session_end() {
 
 #[test]
 fn no_more_is_read_from_the_disk_than_the_link_takes() {
-    let mut world = World::new(9);
+    let mut world = World { body: vec![0; 3 << 20].into(), ..World::new(9) };
     world.publish(4, None);
-    world.state = ShardState::restore(world.rows.clone()).unwrap();
-    assert_eq!(world.connect(9), [], "the rows are not readable");
-    let mut on_link = items(world.deliveries.resume(&world.state, &LargeRows));
-    for sequence in 0..3 {
-        let sequences = vec![InboxSeq::new(sequence)];
-        on_link.extend(items(world.deliveries.acknowledge(
-            "c".into(),
-            world.owner,
-            sequences,
-            &world.state,
-            &LargeRows,
-        )));
+    world.restart(9);
+    let mut on_link = Vec::new();
+    for _ in 0..3 {
+        let (reads, sent) = world.load();
+        assert_eq!((reads, sent.len()), (1, 1));
+        assert_eq!(world.acknowledge(&sent), []);
+        on_link.push(sent);
     }
-    assert_eq!((on_link.len(), world.deliveries.resume(&world.state, &LargeRows).len()), (3, 0));
+    assert_eq!(world.deliveries.resume(&world.state).len(), 0);
+    assert!(!world.deliveries.has_unloaded());
     drop(on_link);
-    assert_eq!(flags(&items(world.deliveries.resume(&world.state, &LargeRows))), [(3, true)]);
-    assert!(!world.deliveries.has_postponed());
+    assert_eq!(world.deliveries.resume(&world.state).len(), 0);
+    assert_eq!(flags(&world.load().1), [(3, true)]);
+    assert!(!world.deliveries.has_postponed() && !world.deliveries.has_unloaded());
+}
+
+#[test]
+fn a_load_has_what_the_window_of_the_client_takes_and_waits_until_its_link_takes_all_of_it() {
+    let mut world = World::new(1);
+    world.publish(100, None);
+    world.restart(9);
+    let (reads, sent) = world.load();
+    assert_eq!((reads, sent.len()), (9, 9));
+    assert_eq!(world.acknowledge(&sent[..2]), []);
+    let window = world.deliveries.read_windows[&1].clone();
+    let on_link = window.charge(9 << 20);
+    assert_eq!(world.load(), (0, vec![]));
+    drop(on_link);
+    assert_eq!(world.deliveries.resume(&world.state).len(), 0);
+    // Sessions behind it in the turn fill the window from the cache.
+    let _on_link = window.charge(8 << 20);
+    let (reads, sent) = world.load();
+    assert_eq!((reads, flags(&sent)), (2, vec![(9, true), (10, true)]));
+}
+
+#[test]
+fn loads_grow_while_they_find_expired_messages() {
+    let mut world = World::new(1);
+    world.publish(1000, Some(10));
+    world.publish(1, None);
+    world.restart(1);
+    world.deliveries.advance(11_000);
+    let reads = std::iter::from_fn(|| world.deliveries.has_unloaded().then(|| world.load().0));
+    assert_eq!(reads.collect::<Vec<_>>(), [1, 3, 7, 15, 31, 63, 127, 255, 499]);
+    assert_eq!(world.deliveries.take_expired(), 1000);
+}
+
+#[test]
+fn a_body_without_a_row_is_read_again_only_after_a_pause() {
+    let mut world = World::new(1);
+    world.publish(1, None);
+    world.restart(1);
+    let rows = std::mem::take(&mut world.rows);
+    assert_eq!(world.load(), (1, vec![]));
+    assert!(world.deliveries.has_postponed() && !world.deliveries.has_unloaded());
+    world.rows = rows;
+    assert_eq!(world.deliveries.resume(&world.state).len(), 0);
+    assert_eq!(flags(&world.load().1), [(0, true)]);
 }
 
 #[test]
@@ -296,7 +339,7 @@ fn a_window_bounds_the_small_messages_that_wait_for_a_link_also_if_they_are_from
     world.publish(1, None);
     let (session, window) = (world.state.session_of("c").unwrap().1, window());
     let (sequence, slot) = session.inbox.from(InboxSeq::FIRST).next().unwrap();
-    let read = |_| item(sequence, &slot, Sent::No, 0, &world.state, &NoRows, &window).ok();
+    let read = |_| item(sequence, &slot, Sent::No, 0, &world.state, &Loaded::default(), &window).ok();
     let on_link: Vec<_> = (0..100_000).map_while(read).collect();
     assert_eq!(on_link.len(), (8 << 20) / 1028 + 1);
 }
@@ -328,6 +371,6 @@ fn nothing_is_sent_to_a_connection_whose_end_is_applied() {
     world.apply(Operation::NodeDown { node: NodeId::new(1), epoch: NodeEpoch::FIRST });
     // The body of a message for an offline session is not kept in memory.
     world.publish(1, None);
-    let sent = items(world.deliveries.pump(1, &world.state, &LargeRows));
+    let (_, sent) = world.load();
     assert_eq!(flags(&sent), [], "the next connection would get it without DUP");
 }

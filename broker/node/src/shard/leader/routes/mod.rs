@@ -42,6 +42,9 @@ pub(super) struct Waiting {
 
 /// Charged bytes of routes from which a change is full: about 500 short filters. While a node applies a change, it routes no publish.
 const MAX_CHANGE_BYTES: u64 = 512 << 10;
+/// Filters from which no further SUBSCRIBE is answered in one step. Each may begin a search for retained messages, and all clients of a
+/// dead node get their confirmation at once.
+const READY_FILTERS: usize = 1024;
 
 /// A completed step of publishing.
 pub(super) enum Step {
@@ -264,7 +267,7 @@ impl Routes {
     }
 
     /// Removes and returns what no longer waits, in order for each connection. A node repeats only what has no answer, so a
-    /// SUBSCRIBE that was overtaken would be applied again after the UNSUBSCRIBE behind it.
+    /// SUBSCRIBE that was overtaken would be applied again after the UNSUBSCRIBE behind it. It stops once it has [`READY_FILTERS`].
     pub(super) fn ready(&mut self, state: &ShardState) -> Vec<Waiting> {
         if !std::mem::take(&mut self.may_be_ready) {
             return Vec::new();
@@ -284,7 +287,20 @@ impl Routes {
             }
             is_ready
         };
-        self.waiting.extract_if(.., is_ready).collect()
+        let (mut found, mut ready, mut filters) = (self.waiting.extract_if(.., is_ready), Vec::new(), 0);
+        while filters < READY_FILTERS
+            && let Some(waiting) = found.next()
+        {
+            filters += waiting.filters.len().max(1);
+            ready.push(waiting);
+        }
+        self.may_be_ready = filters >= READY_FILTERS;
+        ready
+    }
+
+    /// Returns whether [`ready`](Self::ready) may return more.
+    pub(super) fn may_be_ready(&self) -> bool {
+        self.may_be_ready
     }
 }
 

@@ -90,6 +90,8 @@ impl LeaderContext for Fake {
 
     fn on_overrun(&self) {}
 
+    fn on_unreachable(&self) {}
+
     fn on_outdated(&self) {}
 
     fn on_expired(&self, _count: u64) {}
@@ -377,4 +379,16 @@ fn subscriptions_that_come_and_go_leave_nothing_behind_while_meta_does_not_commi
         shard.unsubscribe(&filter);
     }
     assert!(shard.routes.dirty.is_empty());
+}
+
+#[test]
+fn many_subscribes_that_are_confirmed_together_are_answered_in_steps_and_in_order() {
+    let mut shard = Shard::led(&World::new(), 0);
+    for id in 0..1200 {
+        let (filters, answer) = (vec!["a".into(), "b".into()], Some((1, id, Outcome::Done)));
+        shard.routes.wait(Waiting { owner: shard.owner, filters, answer, retained: Default::default() });
+    }
+    let steps = std::iter::from_fn(|| shard.routes.may_be_ready().then(|| shard.routes.ready(&shard.state)));
+    let ids: Vec<Vec<u64>> = steps.map(|ready| ready.into_iter().map(|one| one.answer.unwrap().1).collect()).collect();
+    assert_eq!(ids, [0..512, 512..1024, 1024..1200].map(Vec::from_iter));
 }

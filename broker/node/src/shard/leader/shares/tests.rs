@@ -1,14 +1,18 @@
+use bytes::Bytes;
 use covey_codec::QoS;
-use covey_core::shard::{Enqueue, Entry, Join, Limits, Operation, Publication, SenderSeq};
+use covey_core::shard::{Body, Enqueue, Entry, Join, Limits, Operation, Publication, SenderSeq};
 use covey_types::{NodeEpoch, NodeId};
 
 use super::*;
+use crate::shard::wire::FromShard;
+use crate::window::{WINDOW_BYTES, window};
 
 const SHARE: &str = "$share/g/a";
 
 /// A shard with one share, and the leader's side of it.
 struct World {
     state: ShardState,
+    rows: BTreeMap<Vec<u8>, Vec<u8>>,
     shares: Shares,
     published: u64,
 }
@@ -18,7 +22,7 @@ impl World {
     fn new(members: &[(&str, Options)]) -> Self {
         let state = ShardState::default();
         let shares = Shares::new(&state);
-        let mut world = Self { state, shares, published: 0 };
+        let mut world = Self { state, rows: BTreeMap::new(), shares, published: 0 };
         for (client, options) in members {
             world.join(client, *options);
         }
@@ -38,8 +42,7 @@ impl World {
     }
 
     fn apply(&mut self, operation: Operation) {
-        let mut rows = BTreeMap::new();
-        self.state.apply(Entry { time: 0, operations: vec![operation] }, &mut rows);
+        self.state.apply(Entry { time: 0, operations: vec![operation] }, &mut self.rows);
         self.shares.touch(self.id());
     }
 
@@ -246,8 +249,9 @@ fn a_link_without_room_holds_up_only_its_own_members_and_they_keep_their_turn() 
     world.open("one", 1, 9, &[]);
     world.open("two", 2, 3, &[]);
     world.publish(4);
-    let read =
-        |link, sequence, slot: &Slot, dup| if link == 1 { Err(()) } else { Ok(Some(empty_item(sequence, slot, dup))) };
+    let read = |link, sequence, slot: &Slot, dup| {
+        if link == 1 { Err(Wait::Retry) } else { Ok(Some(empty_item(sequence, slot, dup))) }
+    };
     let output = world.shares.hand_out(&world.state, read).output;
     assert!(
         matches!(&output[..], [(2, FromShard::DeliverShared(delivery))] if delivery.items.len() == 3),
@@ -256,6 +260,53 @@ fn a_link_without_room_holds_up_only_its_own_members_and_they_keep_their_turn() 
     assert!(!world.shares.is_due() && world.shares.has_postponed());
     world.shares.resume();
     assert_eq!(world.hand_out(), [to("one", 3, false)]);
+}
+
+#[test]
+fn a_share_looks_at_few_of_the_members_that_cannot_get_its_message_and_reaches_the_others_in_later_turns() {
+    let mut world = World::new(&[]);
+    for number in 0..=1000 {
+        world.join(&number.to_string(), options(QoS::AtLeastOnce));
+        world.open(&number.to_string(), 1 + number / 1000, 3, &[]);
+    }
+    world.publish(9);
+    let mut attempt = |wait| {
+        let looks = std::cell::Cell::new(0);
+        let read = |link, sequence, slot: &Slot, dup| {
+            looks.update(|looks| looks + 1);
+            if link == 1 { Err(wait) } else { Ok(Some(empty_item(sequence, slot, dup))) }
+        };
+        world.shares.touch(world.id());
+        let sent = world.shares.hand_out(&world.state, read).output.into_iter().map(|(_, frame)| match frame {
+            FromShard::DeliverShared(delivery) => delivery.items.len(),
+            other => panic!("{other:?}"),
+        });
+        (looks.get(), sent.sum::<usize>())
+    };
+    assert_eq!(attempt(Wait::Load), (1, 0));
+    assert_eq!([Wait::Retry; 4].map(attempt), [(256, 0), (256, 0), (256, 0), (259, 3)]);
+}
+
+#[test]
+fn a_load_has_the_next_messages_for_the_members_whose_links_have_room() {
+    let mut world = World::new(&members());
+    world.open("one", 1, 2, &[]);
+    world.publish(99);
+    assert_eq!(world.hand_out().len(), 2);
+    world.shares.close(SHARE, "one", OwnerEpoch::FIRST, &world.state);
+    world.open("one", 1, 9, &[3]);
+    world.open("two", 2, 4, &[]);
+    world.state = ShardState::restore(world.rows.clone()).unwrap();
+    assert!(world.shares.hand_out(&world.state, |_, _: InboxSeq, _: &Slot, _: bool| Err(Wait::Load)).output.is_empty());
+    assert!(world.shares.has_unloaded() && !world.shares.has_postponed());
+
+    let windows = [window(), window()];
+    let _on_link = windows[0].charge(2 * WINDOW_BYTES);
+    let load = world.shares.select(&world.state, |link| windows.get(usize::try_from(link).unwrap() - 1));
+    let loaded = load.read(|id| world.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap()));
+    let slots = world.state.share(world.id()).unwrap().inbox.from(InboxSeq::FIRST);
+    let read = slots.filter(|(_, slot)| loaded.body(slot.body, &world.state).is_ok());
+    assert_eq!(read.map(|(sequence, _)| sequence.get()).collect::<Vec<_>>(), [0, 1, 2, 4]);
 }
 
 /// Serves two shares three times over a link that has room for one message each time. `window` is that of their member.
@@ -271,8 +322,9 @@ fn expect_served_in_turn(window: u16) {
     }
     let served = [(); 3].map(|()| {
         let has_room = std::cell::Cell::new(true);
-        let read =
-            |_, sequence, slot: &Slot, dup| has_room.take().then(|| Some(empty_item(sequence, slot, dup))).ok_or(());
+        let read = |_, sequence, slot: &Slot, dup| {
+            has_room.take().then(|| Some(empty_item(sequence, slot, dup))).ok_or(Wait::Retry)
+        };
         world.shares.resume();
         let output = world.shares.hand_out(&world.state, read).output;
         let [(_, FromShard::DeliverShared(delivery))] = &output[..] else { panic!("{output:?}") };

@@ -1,0 +1,150 @@
+//! One turn of the leader: it handles what has woken it and the frames that wait, and then sends and proposes what that has made possible.
+
+use std::time::Duration;
+
+use covey_core::shard::{Effect, Operation, Slot};
+use tokio::time::Instant;
+
+use super::batch::{Completed, Waiter};
+use super::bodies::{Wait, charge_texts, item};
+use super::loads::{Consumer, Loaded};
+use super::retained::Slice;
+use super::routes::Step;
+use super::sent::Sent;
+use super::wills::Progress;
+use super::{Leader, Term, audit, note_acknowledged, send_all};
+use crate::shard::link::Inbound;
+use crate::shard::wire::FromShard;
+use crate::turn::TURN;
+
+/// Pause before a message is read again for which its link had no room. A fast link takes a full window in this time.
+const RESUME_DELAY: Duration = Duration::from_millis(5);
+/// Most frames that a turn takes besides its input.
+const FRAMES_PER_TURN: usize = 1024;
+
+/// What has woken the leader.
+pub(super) enum Input {
+    Inbound(Inbound),
+    Effects(Vec<Effect>),
+    Completed(Completed),
+    Step(Step),
+    Slice(Slice),
+    Loaded(Consumer, Loaded),
+    Will(Progress),
+    Audit(Option<audit::Doubtful>),
+    /// Members or their epochs may have changed.
+    Members,
+    /// A second has passed.
+    Tick,
+    /// The collected acknowledgements get an entry of their own.
+    AcknowledgementsDue,
+    /// Postponed work continues.
+    Resume,
+    /// The time is over in which nodes report what their members of shares have.
+    ReportsEnd,
+}
+
+impl Leader {
+    /// Does one turn. Returns `false` if the term has to end.
+    pub(super) fn take_turn(&mut self, term: &mut Term, input: Input) -> bool {
+        if !self.on_input(term, input) {
+            return false;
+        }
+        // The batch grows with the load. A QoS 0 message is matched here, and can match thousands of filters.
+        let began = Instant::now();
+        for _ in 0..FRAMES_PER_TURN {
+            let Ok(inbound) = self.inbound.try_recv() else { break };
+            self.on_inbound(term, inbound);
+            if began.elapsed() >= TURN {
+                break;
+            }
+        }
+        self.finish_turn(term);
+        true
+    }
+
+    fn on_input(&self, term: &mut Term, input: Input) -> bool {
+        match input {
+            Input::Inbound(inbound) => self.on_inbound(term, inbound),
+            Input::Effects(effects) => self.on_effects(term, effects),
+            Input::Completed(completed) => return self.on_completed(term, completed),
+            Input::Step(step) => return self.on_step(term, step),
+            Input::Slice(slice) => self.on_slice_read(term, slice),
+            Input::Loaded(consumer, loaded) => self.on_loaded(term, consumer, &loaded),
+            Input::Will(progress) => self.on_will(term, progress),
+            Input::Audit(answer) => audit::on_answer(term, answer),
+            Input::Members => self.watch_nodes(term),
+            Input::Tick => {
+                self.watch_timers(term);
+                self.watch_nodes(term);
+                self.ask_about_members(term);
+                return !self.is_stuck(term);
+            }
+            Input::AcknowledgementsDue => term.batch.ask_for_round(),
+            Input::Resume => self.resume_deliveries(term),
+            Input::ReportsEnd => term.shares.end_reports(&self.replica.state.lock()),
+        }
+        true
+    }
+
+    /// Does what the handled input has made possible.
+    fn finish_turn(&self, term: &mut Term) {
+        self.advance(term);
+        self.hand_out(term, &Loaded::default());
+        self.start_loads(term);
+        match term.deliveries.take_expired() {
+            0 => {}
+            count => self.context.on_expired(count),
+        }
+        let has_postponed = term.deliveries.has_postponed()
+            || term.shares.has_postponed()
+            || !term.held.is_empty()
+            || term.routes.may_be_ready();
+        if term.resume_at.is_none() && has_postponed {
+            term.resume_at = Some(Instant::now() + RESUME_DELAY);
+        }
+        self.update_level(term);
+        self.update_limits(term);
+        term.batch.propose(&term.pipeline, &self.replica.state, || {
+            term.acknowledge_at = None;
+            let collected = term.deliveries.take_acknowledged();
+            collected.map(|(client, owner, ranges)| Operation::Acknowledge { client, owner, ranges }).collect()
+        });
+    }
+
+    fn resume_deliveries(&self, term: &mut Term) {
+        term.resume_at = None;
+        term.shares.resume();
+        let output = term.deliveries.resume(&self.replica.state.lock());
+        note_acknowledged(term);
+        send_all(term, output);
+        self.release_copies(term);
+    }
+
+    /// Gives messages of shares to members with room, as far as their bodies are in `loaded` or in the cache.
+    pub(super) fn hand_out(&self, term: &mut Term, loaded: &Loaded) {
+        while term.shares.is_due() {
+            let now = term.batch.time();
+            let mut handed = {
+                let state = self.replica.state.lock();
+                // Another member gets nothing that has expired.
+                let read = |link, sequence, slot: &Slot, dup| {
+                    let window = &term.links.get(&link).ok_or(Wait::Retry)?.share_window;
+                    item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, loaded, window)
+                };
+                term.shares.hand_out(&state, read)
+            };
+            for (share, sequences) in handed.expired {
+                self.context.on_expired(sequences.len() as u64);
+                let client = Box::default();
+                term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
+            }
+            for (link, frame) in &mut handed.output {
+                if let (Some(link), FromShard::DeliverShared(delivery)) = (term.links.get(link), frame) {
+                    charge_texts(delivery, &link.share_window);
+                }
+            }
+            send_all(term, handed.output);
+        }
+    }
+}
