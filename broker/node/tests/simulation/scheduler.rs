@@ -128,8 +128,11 @@ impl Scheduler {
 
 impl Drop for Scheduler {
     fn drop(&mut self) {
-        // Otherwise it would run while the tasks are dropped.
-        self.run_blocking_work();
+        // Otherwise it would run while the tasks are dropped, or beside the simulation afterwards. Blocking work that drops a
+        // snapshot leaves more for the next round, and that for a third.
+        for _ in 0..4 {
+            self.run_blocking_work();
+        }
         // With the gate closed: blocking work that a dropped task leaves is discarded, as at a crash.
         self.runtime.take().unwrap().shutdown_background();
     }
