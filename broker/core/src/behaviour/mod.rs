@@ -1,4 +1,4 @@
-//! What `apply` does with fixed logs, compared with recorded checksums.
+//! Applies fixed logs and compares the results with recorded checksums.
 //!
 //! During a rolling upgrade replicas of two builds apply the same entries, so the rules of a format level never change.
 //! `behaviour.txt` has one line per log: its name, and the checksum of its outcomes and changed rows. Nothing rewrites

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 /// Ordinals of the node that connects and of the one that it connects to.
 type Link = (usize, usize);
 
-/// What slows the links down.
+/// Latency and rate limit of the links.
 #[derive(Default)]
 struct Delays {
     /// Time that bytes take in each direction of a link.

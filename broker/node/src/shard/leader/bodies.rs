@@ -14,7 +14,7 @@ pub(super) const ITEM_BYTES: usize = 1024;
 /// Most bytes of the share and the client id of a delivery that do not count in a window.
 const SHORT_TEXTS: usize = 256;
 
-/// What a delivery waits for.
+/// Reason why a delivery has to wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     /// Another attempt after a pause, usually because its link has no room.

@@ -22,7 +22,7 @@ const RESUME_DELAY: Duration = Duration::from_millis(5);
 /// Most frames that a turn takes besides its input.
 const FRAMES_PER_TURN: usize = 1024;
 
-/// What has woken the leader.
+/// The event that begins a turn of the leader.
 pub(super) enum Input {
     Inbound(Inbound),
     Effects(Vec<Effect>),

@@ -49,7 +49,7 @@ struct Outgoing {
     unreceived: Vec<InboxSeq>,
     /// Window of its link.
     read_window: Budget,
-    /// Whether it is among those that wait for another attempt.
+    /// True while the session is in `postponed`.
     is_postponed: bool,
     /// Sequence number up to which the inbox was searched for messages with the retain flag.
     searched: InboxSeq,
