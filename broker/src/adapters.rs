@@ -301,6 +301,10 @@ impl node::Observer for MetricsObserver {
         self.0.messages.dropped.get(QoS::AtLeastOnce).get(DropReason::Expired).inc_by(count);
     }
 
+    fn discarded(&self, count: u64) {
+        self.0.messages.dropped.get(QoS::AtLeastOnce).get(DropReason::SessionEnded).inc_by(count);
+    }
+
     fn acknowledged(&self, after: Duration) {
         self.0.messages.delivery_duration.observe(after.as_secs_f64());
     }

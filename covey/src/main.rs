@@ -31,7 +31,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[command(version, propagate_version = true)]
 struct Cli {
     /// Log filter, for example `info,covey_node=debug`.
-    #[arg(long, env = "COVEY_LOG", default_value = "info,openraft=error,lsm_tree=warn", global = true)]
+    #[arg(long, env = "COVEY_LOG", default_value = "info,openraft=error,rustls=error,lsm_tree=warn", global = true)]
     log: String,
     /// Log in JSON, one object per line.
     #[arg(long, env = "COVEY_LOG_JSON", global = true)]
@@ -86,6 +86,7 @@ async fn run(command: Command, logging: Logging) -> anyhow::Result<ExitCode> {
     // All parts of the process use the same TLS provider.
     let installed = rustls::crypto::aws_lc_rs::default_provider().install_default();
     installed.map_err(|_| anyhow::anyhow!("failed to install the TLS provider"))?;
+    tokio::spawn(logging.report_dropped());
     match command {
         Command::Bench(arguments) => return bench::run(arguments, shutdown_on_signal()).await,
         Command::Broker(arguments) => broker::run(arguments, logging, shutdown_on_signal()).await?,
@@ -121,9 +122,9 @@ async fn cancel_on_signal(shutdown: CancellationToken) {
     shutdown.cancel();
 }
 
-#[expect(clippy::print_stderr, reason = "the error that ends the program is printed even if logging does not work")]
+/// Prints the error that ends the program, even if logging does not work.
 fn fail(error: &anyhow::Error) -> ExitCode {
-    eprintln!("covey: {}", with_causes(error));
+    logging::print_line(&format!("covey: {}\n", with_causes(error)));
     ExitCode::FAILURE
 }
 

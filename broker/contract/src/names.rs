@@ -93,6 +93,8 @@ pub const JWT_SECRET: &str = "secret";
 /// First words of the error with which a broker ends whose disk was replaced by an older copy. The operator looks for them
 /// at the end of its log.
 pub const OUTDATED_DISK: &str = "the disk of this node is outdated";
+/// Exit code of that broker. The log alone proves nothing, because clients choose texts in it.
+pub const EXIT_OUTDATED_DISK: i32 = 3;
 
 /// DNS name in the certificate of every broker, which peers verify.
 pub const PEER_TLS_NAME: &str = "broker.covey.internal";

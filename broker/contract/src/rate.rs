@@ -128,6 +128,22 @@ impl LogLimit {
     }
 }
 
+/// Logs like `tracing::event!`, within a [`LogLimit`] for each place that uses it. A line above the limit has the level Debug, and
+/// the next one that is within it has the field `left_out`.
+#[macro_export]
+macro_rules! log_limited {
+    ($level:ident, $($fields:tt)+) => {{
+        static LIMIT: std::sync::LazyLock<$crate::rate::LogLimit> = std::sync::LazyLock::new(Default::default);
+        if let Some(left_out) = LIMIT.take_line() {
+            tracing::event!(tracing::Level::$level, left_out = (left_out > 0).then_some(left_out), $($fields)+);
+        } else {
+            tracing::debug!($($fields)+);
+        }
+    }};
+}
+
+/// Bytes that are logged of a user name, a client id, a topic or a filter.
+pub const NAME_BYTES: usize = 256;
 /// Bytes that are logged of a problem that a stranger causes. An error can quote a user name or a part of a certificate.
 pub const PROBLEM_BYTES: usize = 1024;
 

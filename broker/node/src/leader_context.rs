@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_contract::log_limited;
+use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::meta::{Answer, Command};
 use covey_core::shard::{Operation, Outcome, Publication, Will};
 use covey_raft::RaftGroups;
@@ -16,6 +18,7 @@ use crate::network::Network;
 use crate::publish::{Reading, RetainedMessages, WillPublisher};
 use crate::session::NodeSessions;
 use crate::shard::LeaderContext;
+use crate::tally::Tally;
 
 /// Pause before another attempt at something that must succeed.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -40,6 +43,8 @@ pub(crate) struct NodeLeaderContext {
     pub(crate) sessions_per_user: usize,
     /// Knows whether the volume is nearly full.
     pub(crate) sessions: NodeSessions,
+    /// One abandoned session misses every message that matches it.
+    pub(crate) missed: Tally,
 }
 
 impl LeaderContext for NodeLeaderContext {
@@ -112,12 +117,20 @@ impl LeaderContext for NodeLeaderContext {
     }
 
     fn on_missed(&self, count: u64) {
-        warn!(count, "full queues did not take messages");
+        if let Some(count) = self.missed.add(count) {
+            warn!(count, "full queues did not take messages");
+        }
         self.observer.missed(count);
     }
 
     fn on_expired(&self, count: u64) {
         self.observer.expired(count);
+    }
+
+    fn on_discarded(&self, owner: &str, count: u64) {
+        let owner = cut(&owner, NAME_BYTES);
+        log_limited!(INFO, owner, count, "a session or a shared subscription has ended with messages in its queue");
+        self.observer.discarded(count);
     }
 
     fn on_returned(&self, offline: Duration) {

@@ -33,6 +33,7 @@ mod session;
 mod shard;
 mod start;
 mod state;
+mod tally;
 mod tasks;
 mod transient;
 mod turn;

@@ -19,6 +19,8 @@ pub trait Observer: Send + Sync + 'static {
     fn missed(&self, count: u64);
     /// `count` messages expired in inboxes.
     fn expired(&self, count: u64);
+    /// `count` messages were in the inbox of a session or a share when it ended.
+    fn discarded(&self, count: u64);
     /// A publish at QoS 1 or 2 may be acknowledged, `after` its arrival.
     fn acknowledged(&self, after: Duration);
     /// The client of a durable session has resumed it after the session was offline for this time.

@@ -34,6 +34,7 @@ use crate::publish::{Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered, WillWait};
 use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
+use crate::tally::Tally;
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming, Peers};
 
@@ -303,6 +304,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
         lease: node.config.fence.lease,
         sessions_per_user: node.config.sessions.max_per_user.div_ceil(node.config.cluster.shards.into()) as usize,
         sessions: node.sessions.clone(),
+        missed: Tally::default(),
     });
     let shards = ShardId::all(node.config.cluster.shards).zip(&node.replicas);
     for ((shard, replica), inputs) in shards.zip(inputs) {

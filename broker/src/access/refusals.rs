@@ -2,25 +2,14 @@
 //!
 //! Invariant: each place that logs has a bounded rate, and its lines have a bounded length.
 
-/// Bytes that are logged of a user name.
-pub(super) const NAME_BYTES: usize = 256;
-
 /// Logs why a login failed, at level Debug if there are too many. Each use of the macro has its own limit, so that a flood of one
 /// kind hides no line of another.
 macro_rules! log_refusal {
     ($username:expr, $field:ident = $problem:expr, $message:literal) => {{
-        use std::sync::LazyLock;
+        use covey_contract::rate::{NAME_BYTES, PROBLEM_BYTES, cut};
 
-        use covey_contract::rate::{LogLimit, PROBLEM_BYTES, cut};
-        use $crate::access::refusals::NAME_BYTES;
-
-        static LIMIT: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
         let (username, text) = (cut(&$username, NAME_BYTES), cut(&$problem, PROBLEM_BYTES));
-        if let Some(left_out) = LIMIT.take_line() {
-            tracing::info!(username, $field = text, left_out = (left_out > 0).then_some(left_out), $message);
-        } else {
-            tracing::debug!(username, $field = text, $message);
-        }
+        covey_contract::log_limited!(INFO, username, $field = text, $message);
     }};
 }
 pub(super) use log_refusal;

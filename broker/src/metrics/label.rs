@@ -188,6 +188,8 @@ label!(
     QueueFull = "queue_full",
     /// The message expired before it was sent.
     Expired = "expired",
+    /// The message was queued for a durable session or a shared subscription that has ended.
+    SessionEnded = "session_ended",
     /// The message exceeded the client's maximum packet size.
     TooLarge = "too_large",
     /// The rules changed after it was queued, and no longer allow its topic.

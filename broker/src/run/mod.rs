@@ -322,8 +322,12 @@ fn created(fresh: Fresh, log_dir: &Path, mut options: segment::Options) -> Resul
 
 /// Ends the process. After a failed fsync or a broken group its state in memory may differ from the disk.
 fn end_process(reason: &str) {
+    end_process_with(1, reason);
+}
+
+fn end_process_with(code: i32, reason: &str) {
     error!(reason, "this process ends now; it starts again from its disk");
-    std::process::exit(1);
+    std::process::exit(code);
 }
 
 impl Broker {
@@ -354,7 +358,7 @@ impl Broker {
         let (identity, stop) = (self.identity.clone(), process.stop.clone());
         process.tasks.spawn(async move {
             if let Some(reason) = stop.run_until_cancelled(identity.obsolete()).await {
-                end_process(&reason.to_string());
+                end_process_with(reason.exit_code(), &reason.to_string());
             }
         });
         self.serve_clients(config, ordinal, &ports, &access)?;

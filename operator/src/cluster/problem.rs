@@ -2,8 +2,10 @@
 //!
 //! Part of step *poll nodes* of a pass. Pure, except for [`explain_missing`], which reads Events. The cause is known to
 //! the kubelet, the scheduler or the StatefulSet controller; this module brings it into the conditions of the cluster.
+//!
+//! The message of a container that has ended is the end of its log. Clients choose texts in it, so a text alone decides no cause.
 
-use covey_contract::names::OUTDATED_DISK;
+use covey_contract::names::{EXIT_OUTDATED_DISK, OUTDATED_DISK};
 use covey_crds::condition::reason;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated, ContainerStatus, Event, Pod};
@@ -134,7 +136,7 @@ fn of_container(container: &ContainerStatus) -> Option<Problem> {
     let last = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
     let ended = container.state.as_ref().and_then(|state| state.terminated.as_ref());
     // No further start can succeed, so the kubelet's delay of the next one is not awaited.
-    if let Some(field) = ended.or(last).and_then(|ended| unknown_field(ended.message.as_deref()?)) {
+    if let Some(field) = ended.or(last).and_then(unknown_field) {
         let message = format!(
             "runs image {}, which does not know the field {field} of its configuration, because it is older than the \
              operator: take a later image, or remove the setting from the spec",
@@ -171,17 +173,19 @@ fn of_container(container: &ContainerStatus) -> Option<Problem> {
 
 /// Returns the field that a broker did not know in its configuration file, from the end of its log. Brokers of version
 /// 0.1.0 print the line of the file after the error.
-fn unknown_field(log: &str) -> Option<&str> {
-    let (_, error) = log.rsplit_once("failed to parse the configuration: ")?;
+fn unknown_field(ended: &ContainerStateTerminated) -> Option<String> {
+    let mut lines = ended.message.as_deref().filter(|_| ended.exit_code == 1)?.lines();
+    let error = lines.find_map(|line| line.strip_prefix("covey: failed to parse the configuration: "))?;
     let (_, field) = error.split_once("unknown field `")?;
-    Some(field.split_once('`')?.0)
+    Some(quote(field.split_once('`')?.0))
 }
 
 /// Returns the problem of a broker that ended because the others refuse its disk. While it runs again it may have another one.
 fn outdated_disk(broker: &ContainerStatus) -> Option<Problem> {
     let state = broker.state.as_ref().filter(|state| state.running.is_none())?;
     let ended = state.terminated.as_ref().or_else(|| broker.last_state.as_ref()?.terminated.as_ref())?;
-    let (_, how) = ended.message.as_deref()?.rsplit_once(OUTDATED_DISK)?;
+    let (_, how) =
+        ended.message.as_deref().filter(|_| ended.exit_code == EXIT_OUTDATED_DISK)?.rsplit_once(OUTDATED_DISK)?;
     // The field of a log line ends with a quotation mark.
     let how = quote(how.strip_prefix(": ")?.split(['"', '\n']).next()?);
     Some(Problem { cause: Cause::DiskRolledBack, message: format!("has an outdated disk: {how}") })
@@ -316,7 +320,7 @@ mod tests {
     fn a_broker_with_an_outdated_disk_says_how_the_others_know() {
         let line =
             format!(r#"{{"level":"ERROR","reason":"{OUTDATED_DISK}: its log ends at byte 9","target":"covey"}}"#);
-        let last = json!({"terminated": {"exitCode": 1, "message": format!("one\n{line}\ntwo\n")}});
+        let last = json!({"terminated": {"exitCode": EXIT_OUTDATED_DISK, "message": format!("one\n{line}\ntwo\n")}});
         for (state, last) in
             [(json!({"waiting": {"reason": "CrashLoopBackOff"}}), last.clone()), (last.clone(), json!({}))]
         {
@@ -327,6 +331,19 @@ mod tests {
         }
         let again = container(json!({"running": {}}), last, 1).unwrap();
         assert_eq!(again.cause, Cause::Restarted, "the right disk may have been put back");
+    }
+
+    #[test]
+    fn a_client_id_in_the_log_of_a_crashed_broker_decides_no_cause() {
+        let unknown = "covey: failed to parse the configuration: unknown field `x`";
+        for client_id in [format!("{OUTDATED_DISK}: x"), unknown.to_owned()] {
+            for code in [1, 137] {
+                let message = format!("INFO connection{{client_id={client_id:?}}}: connection refused\n");
+                let last = json!({"terminated": {"exitCode": code, "message": message}});
+                let problem = container(json!({"waiting": {"reason": "CrashLoopBackOff"}}), last, 1).unwrap();
+                assert_eq!(problem.cause, Cause::CrashLoop, "{message}");
+            }
+        }
     }
 
     #[test]

@@ -151,9 +151,11 @@ fn product(text: &str) -> String {
     code
 }
 
-/// Returns the last string of each `info!`, `warn!`, `error!` and `log_refusal!`.
+/// Returns the last string of each `info!`, `warn!`, `error!`, `log_refusal!` and `log_limited!`.
 fn messages(code: &str) -> Vec<String> {
-    let calls = ["info!(", "warn!(", "error!(", "log_refusal!("].iter().flat_map(|call| code.split(call).skip(1));
+    let calls = ["info!(", "warn!(", "error!(", "log_refusal!(", "log_limited!("]
+        .iter()
+        .flat_map(|call| code.split(call).skip(1));
     calls.filter_map(message).collect()
 }
 

@@ -187,7 +187,7 @@ impl ShardState {
             self.share_ids.remove(&share.common.text);
             self.share_ids.shrink_if_sparse();
             self.subscription_bytes -= share_bytes(&share);
-            self.discard(id, share.inbox);
+            self.end_inbox(id, share.common.text, share.inbox);
             rows.delete(rows::key(b'g', &[id]));
             rows.delete(rows::key(b'n', &[id]));
             // The leader forgets it.

@@ -69,6 +69,8 @@ pub enum Effect {
     Missed(u64),
     /// This many expired messages were removed from the inbox of an offline session.
     Expired(u64),
+    /// The session with this client id, or the share with this text, has ended with so many messages in its inbox.
+    Discarded(Box<str>, u64),
     /// A client has resumed its durable session, which was offline for this time in milliseconds.
     Returned(u64),
 }
@@ -305,7 +307,7 @@ impl ShardState {
         }
         self.durable_by_user.shrink_if_sparse();
         self.queue_will(session.profile.will.take(), rows);
-        self.discard(id, session.inbox);
+        self.end_inbox(id, session.profile.client, session.inbox);
         self.discard_subscriptions(id, session.profile.subscriptions, session.has_inline_filters);
         for kind in [b's', b'n', b'q', b'a'] {
             rows.delete(rows::key(kind, &[id]));

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::session::{Inbox, SessionId};
-use super::state::ShardState;
+use super::state::{Effect, ShardState};
 use crate::rows::Rows;
 use crate::subscriptions::Options;
 
@@ -40,7 +40,15 @@ impl ShardState {
         self.format_level >= BOUNDED_ENTRIES
     }
 
-    /// Notes the inbox of a session or a share that was removed.
+    /// Discards the inbox of a session or a share that was removed, and reports its messages.
+    pub(super) fn end_inbox(&mut self, id: SessionId, owner: Box<str>, inbox: Inbox) {
+        if !inbox.is_empty() {
+            self.effects.push(Effect::Discarded(owner, inbox.len() as u64));
+        }
+        self.discard(id, inbox);
+    }
+
+    /// Notes an inbox whose slots are to be deleted.
     pub(super) fn discard(&mut self, id: SessionId, inbox: Inbox) {
         if !inbox.is_empty() {
             self.discarded.insert(id, inbox);

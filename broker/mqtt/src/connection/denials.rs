@@ -5,6 +5,7 @@
 
 use covey_codec::packet::Will;
 use covey_codec::{MqttStr, QoS};
+use covey_contract::rate::{NAME_BYTES, cut};
 use tracing::info;
 
 use super::guard::{Denial, Denied, Guard, Principal};
@@ -13,8 +14,6 @@ use crate::session::Sessions;
 
 /// Denials of one connection that are recorded.
 const RECORDED: u8 = 8;
-/// Characters of a topic in the log.
-pub(super) const LOGGED_TOPIC: usize = 256;
 
 /// The parts of a will by which the rules decide.
 pub(super) struct WillHead {
@@ -37,7 +36,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Logs and records that the rules deny an action.
     pub(super) fn log_denial(&mut self, action: &'static str, topic: &str, denied: &Denied) {
         if self.denials == 0 {
-            let topic: String = topic.chars().take(LOGGED_TOPIC).collect();
+            let topic = cut(&topic, NAME_BYTES);
             info!(
                 user = self.principal.name(),
                 action,

@@ -24,6 +24,7 @@ use super::keep_alive::KeepAlive;
 use super::open::{Accepts, Connection, Parts};
 use super::owned::Owned;
 use super::quota::{Full, Seat};
+use super::refusals::for_log;
 use super::wire::{Input, Output, Progress, progress};
 use super::{Context, Drain, Limits};
 use crate::session::{ConnectRequest, Message, Sessions};
@@ -196,7 +197,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     // A full node checks no password. The slot is not held meanwhile, or unauthenticated clients could occupy all slots.
     drop(take_slot()?);
     let (client_id, assigned) = client_id(connect)?;
-    tracing::Span::current().record("client_id", tracing::field::display(client_id.escape_debug()));
+    tracing::Span::current().record("client_id", tracing::field::display(for_log(&client_id)));
     // Subscribed before the rules are read, so that no change of them is missed.
     let revision = context.guard.revision();
     let (principal, last_data) =

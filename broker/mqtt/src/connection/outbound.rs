@@ -89,6 +89,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 for (filter, code) in answers {
                     self.filters.note_answer(&filter, code.is_error());
                 }
+                self.log_filters_beyond_limits(&reasons);
                 self.packet_ids.free(packet_id);
                 let packet = |properties| Packet::SubAck(SubAck { packet_id, properties, reasons: reasons.clone() });
                 return self.push_explained(packet, denied);

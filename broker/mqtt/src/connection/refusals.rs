@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use covey_contract::rate::{LogLimit, PROBLEM_BYTES, cut};
+use covey_contract::rate::{LogLimit, NAME_BYTES, PROBLEM_BYTES, cut};
 use tracing::{debug, info};
 
 use super::close::Rejected;
@@ -38,11 +38,27 @@ impl RefusalLog {
     }
 }
 
+/// Returns a client id for the span of its connection, which each line repeats. It is cut, and quoted if it could pass for other
+/// parts of a line.
+pub(super) fn for_log(client_id: &str) -> String {
+    let client_id = cut(&client_id, NAME_BYTES);
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"\"\\={}".contains(&byte);
+    if client_id.bytes().all(is_plain) { client_id } else { format!("{client_id:?}") }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn a_client_id_is_cut_and_quoted_unless_it_is_plain() {
+        assert_eq!(for_log("worker-7/a.b:c"), "worker-7/a.b:c");
+        assert_eq!(for_log("other}: connection closed"), r#""other}: connection closed""#);
+        assert_eq!(for_log("a\n\x1b"), r#""a\n\u{1b}""#);
+        assert_eq!(for_log(&"a".repeat(1024)).len(), 256);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_refusals_is_counted_in_a_later_line_and_hides_no_other_reason() {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use covey_codec::{MqttStr, QoS, ReasonCode};
+use covey_contract::rate::{NAME_BYTES, cut};
 use futures::FutureExt;
 use tokio::time::Instant;
 use tracing::info;
 
 use super::auth::Login;
 use super::close::{Closed, Ending};
-use super::denials::LOGGED_TOPIC;
 use super::guard::{Guard, Principal};
 use super::open::{Connection, TURN};
 use super::pace::Pace;
@@ -102,7 +102,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     fn remove_revoked(&mut self, revoked: Vec<MqttStr>) {
         let Some(first) = revoked.first() else { return };
-        let filter: String = first.chars().take(LOGGED_TOPIC).collect();
+        let filter = cut(&first, NAME_BYTES);
         info!(count = revoked.len(), ?filter, "subscriptions revoked");
         self.record("subscribe", first, "the rules no longer allow it: the subscription was removed");
         for filter in &revoked {

@@ -4,6 +4,8 @@
 use covey_codec::packet::{Subscribe, Subscription as Wanted, Unsubscribe};
 use covey_codec::{MqttStr, PacketId, ReasonCode};
 use covey_contract::access::OnDenial;
+use covey_contract::log_limited;
+use covey_contract::rate::{NAME_BYTES, cut};
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -102,6 +104,15 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         });
         self.replies.push(Order::Subscription, size, reply);
         Ok(())
+    }
+
+    /// Logs the filters of a SUBACK that a limit has refused. A client of MQTT 3.1.1 cannot tell that from a denial by the rules.
+    pub(super) fn log_filters_beyond_limits(&self, reasons: &[ReasonCode]) {
+        let count = reasons.iter().filter(|reason| **reason == ReasonCode::QuotaExceeded).count();
+        if count > 0 {
+            let user = cut(&self.principal.name(), NAME_BYTES);
+            log_limited!(INFO, user, count, "subscriptions refused: the session or the cluster is at a limit");
+        }
     }
 
     /// Gives the admitted filters to the session.

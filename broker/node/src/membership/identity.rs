@@ -35,6 +35,16 @@ pub enum Obsolete {
     },
 }
 
+impl Obsolete {
+    /// Returns the exit code of the process.
+    pub fn exit_code(&self) -> i32 {
+        match self {
+            Self::Left => 1,
+            Self::Outdated { .. } => names::EXIT_OUTDATED_DISK,
+        }
+    }
+}
+
 /// Identity of this node: its data directory, and what is known of other processes.
 #[derive(Debug)]
 pub struct Identity {

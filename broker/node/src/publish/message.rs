@@ -1,15 +1,12 @@
 //! Encoding of messages in log, state and frames: an MQTT 5 PUBLISH.
 
-use std::sync::LazyLock;
-
 use bytes::{Bytes, BytesMut};
 use covey_codec::packet::{Publish, PublishProperties, PublishRef};
 use covey_codec::{Decoder, MqttStr, Packet, ProtocolVersion, QoS, encode_head};
-use covey_contract::rate::LogLimit;
+use covey_contract::log_limited;
 use covey_core::shard::Publication;
 use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Message;
-use tracing::error;
 
 /// Largest stored message in bytes, larger than any `maxPacketSize`.
 const MAX_ENCODED: usize = 32 << 20;
@@ -92,13 +89,11 @@ fn decode_publish(body: &[u8]) -> Option<Publish> {
     let mut bytes = BytesMut::from(body);
     let Ok(Some(Packet::Publish(publish))) = Decoder::client(ProtocolVersion::V5, MAX_ENCODED).decode(&mut bytes)
     else {
-        static LIMIT: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
-        if let Some(left_out) = LIMIT.take_line() {
-            error!(
-                bytes = body.len(),
-                left_out, "a stored message cannot be decoded and is not delivered; please report this"
-            );
-        }
+        log_limited!(
+            ERROR,
+            bytes = body.len(),
+            "a stored message cannot be decoded and is not delivered; please report this"
+        );
         return None;
     };
     Some(publish)

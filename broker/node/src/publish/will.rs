@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_contract::log_limited;
+use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, oneshot};
-use tracing::{info, warn};
 
 use super::message;
 use super::pending_ack::PendingAck;
@@ -75,7 +76,8 @@ impl WillPublisher {
         if let Ok(author) = postcard::from_bytes::<WillAuthor<'_>>(&author)
             && !(self.judge)(&author, &will)
         {
-            info!(user = author.username, client_id = author.client_id, "will discarded, the rules no longer allow it");
+            let (user, client_id) = (cut(&author.username, NAME_BYTES), cut(&author.client_id, NAME_BYTES));
+            log_limited!(INFO, user, client_id, "will discarded, the rules no longer allow it");
             return;
         }
         let sent = Notify::new();
@@ -142,7 +144,8 @@ impl WillPublisher {
     async fn retain(&self, will: &Publication, is_empty: bool, epoch: NodeEpoch) -> Option<u64> {
         let (mut index, mut outcome) = self.retained.store_will(epoch, will, is_empty).await.ok()?;
         if outcome == Outcome::Full {
-            warn!(topic = &*will.topic, "a will is not retained, the retained messages are at mqtt.maxRetainedBytes");
+            let topic = cut(&will.topic, NAME_BYTES);
+            log_limited!(WARN, topic, "a will is not retained, the retained messages are at mqtt.maxRetainedBytes");
             let deletion = self.retained.store_will(epoch, &Publication { body: Bytes::new(), ..will.clone() }, true);
             (index, outcome) = deletion.await.ok()?;
         }

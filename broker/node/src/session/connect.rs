@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::ReasonCode;
+use covey_contract::log_limited;
+use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::shard::{Claim, Claimed, End, Operation, Outcome, Will};
 use covey_mqtt::budget::Backlog;
 use covey_mqtt::events;
@@ -45,31 +47,40 @@ impl Sessions for NodeSessions {
         let context = &self.0;
         let Some(epoch) = context.lease.valid_epoch() else { return Err(ReasonCode::ServerUnavailable) };
         let answered = self.claim(&request, epoch).await;
+        let client_id = || cut(&request.client_id, NAME_BYTES);
+        let user = || cut(&request.principal, NAME_BYTES);
         let (connection, claimed) = match answered {
             Some((connection, Outcome::Claimed(claimed))) => (connection, claimed),
             Some((_, Outcome::WrongPrincipal)) => {
-                info!(client_id = %request.client_id, user = %request.principal, "refused: the session belongs to another user");
+                log_limited!(
+                    INFO,
+                    client_id = client_id(),
+                    user = user(),
+                    "refused: the session belongs to another user"
+                );
                 return Err(ReasonCode::ClientIdentifierNotValid);
             }
             Some((_, Outcome::Known(false))) => {
-                info!(
-                    client_id = %request.client_id, user = %request.principal,
+                log_limited!(
+                    INFO,
+                    client_id = client_id(),
+                    user = user(),
                     "refused: the user has sessions.maxPerUser sessions, the session or its will does not fit into memory, or \
                      the volume of the shard's leader is nearly full"
                 );
                 return Err(ReasonCode::QuotaExceeded);
             }
             Some(_) => {
-                debug!(client_id = %request.client_id, "refused: the claim was overtaken, or the node's epoch has ended");
+                debug!(client_id = client_id(), "refused: the claim was overtaken, or the node's epoch has ended");
                 return Err(ReasonCode::ServerUnavailable);
             }
             None => {
-                debug!(client_id = %request.client_id, "refused: the session's shard did not answer in time");
+                debug!(client_id = client_id(), "refused: the session's shard did not answer in time");
                 return Err(ReasonCode::ServerUnavailable);
             }
         };
         if claimed.missed > 0 {
-            info!(client_id = %request.client_id, missed = claimed.missed, "the session's full queue missed messages");
+            info!(client_id = client_id(), missed = claimed.missed, "the session's full queue missed messages");
         }
         let connected = self.open(&request, &claimed, epoch, connection);
         if context.lease.until_valid(epoch).await.is_err() {

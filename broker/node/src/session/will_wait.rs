@@ -2,51 +2,42 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
+
+use crate::tally::Tally;
 
 /// Longest time that a will waits for the earlier publishes of its connection, whose group may have no majority. It is less
 /// than a client is kept waiting for the close after its DISCONNECT.
 const WILL_PATIENCE: Duration = Duration::from_secs(4);
-/// Least time between two warnings: a group without a majority holds up the publishes of many clients at once.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Lets the wills of a node wait.
 #[derive(Debug, Default)]
 pub(crate) struct WillWait {
-    /// Time of the last warning, and the number of timeouts since then; `None` before the first.
-    warned: Mutex<Option<(Instant, u64)>>,
+    /// A group without a majority holds up the publishes of many clients at once.
+    timeouts: Tally,
 }
 
 impl WillWait {
     /// Waits until the publishes of a client are `routed`, at most for [`WILL_PATIENCE`].
     pub(super) async fn wait(&self, client_id: &str, routed: &CancellationToken) {
         if timeout(WILL_PATIENCE, routed.cancelled()).await.is_err()
-            && let Some(skipped) = self.note_timeout()
+            && let Some(timeouts) = self.timeouts.add(1)
         {
             warn!(
                 client_id,
-                skipped, "a will no longer waits for the publishes of its connection and may overtake them"
+                skipped = timeouts - 1,
+                "a will no longer waits for the publishes of its connection and may overtake them"
             );
-        }
-    }
-
-    /// Counts a timeout. If it is to be logged, returns the number of those since the last warning.
-    fn note_timeout(&self) -> Option<u64> {
-        match &mut *self.warned.lock() {
-            Some((at, skipped)) if at.elapsed() < WARNING_INTERVAL => {
-                *skipped += 1;
-                None
-            }
-            warned => Some(warned.replace((Instant::now(), 0)).map_or(0, |(_, skipped)| skipped)),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
 
     /// It is the only test that reaches the warning: tracing caches for all threads whether a call site is enabled.

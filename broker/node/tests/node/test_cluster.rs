@@ -97,6 +97,8 @@ impl Observer for Counts {
         self.expired.fetch_add(count, Ordering::Relaxed);
     }
 
+    fn discarded(&self, _count: u64) {}
+
     fn acknowledged(&self, _after: Duration) {}
 
     fn returned(&self, _offline: Duration) {}

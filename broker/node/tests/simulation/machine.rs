@@ -422,6 +422,7 @@ impl Observer for Unobserved {
     fn dropped_slow(&self) {}
     fn missed(&self, _count: u64) {}
     fn expired(&self, _count: u64) {}
+    fn discarded(&self, _count: u64) {}
     fn acknowledged(&self, _after: Duration) {}
     fn returned(&self, _offline: Duration) {}
 }

@@ -338,7 +338,7 @@ fn log_settings_are_beside_the_access_document_and_only_if_they_are_not_the_defa
         secret.data.unwrap().get("logging.json").map(|bytes| String::from_utf8(bytes.0.clone()).unwrap())
     };
     assert_eq!(settings("{logging: {level: Info}}"), None);
-    let wanted = r#"{"filter":"warn,openraft=error,covey=debug","json":true}"#;
+    let wanted = r#"{"filter":"warn,openraft=error,rustls=error,covey=debug","json":true}"#;
     assert_eq!(settings("{logging: {level: Debug, format: Json}}").as_deref(), Some(wanted));
     let template = |spec: &str| stateful_set(&built(spec)).spec.unwrap().template;
     assert_eq!(template("{}"), template("{logging: {level: Debug, format: Json}}"), "no pod is replaced");

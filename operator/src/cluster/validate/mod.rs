@@ -141,8 +141,8 @@ fn log_settings(logging: &Logging) -> Option<logging::Settings> {
         LogLevel::Debug => "debug",
         LogLevel::Trace => "trace",
     };
-    // Libraries log their warnings only; openraft warns of what is normal while nodes restart.
-    let filter = format!("warn,openraft=error,covey={level}");
+    // Libraries log their warnings only; openraft warns of what is normal while nodes restart, and rustls of what any stranger sends.
+    let filter = format!("warn,openraft=error,rustls=error,covey={level}");
     (*logging != Logging::default()).then(|| logging::Settings { filter, json: logging.format == LogFormat::Json })
 }
 

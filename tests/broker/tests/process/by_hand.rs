@@ -32,8 +32,12 @@ impl Broker {
 
     /// The same with another program than the one under test.
     pub(crate) fn start_from(program: &Path, config: &Config, file: &Path, ordinal: usize) -> Result<Self> {
+        Self::start_with(program, config, file, ordinal, File::create(file.with_extension("log"))?.into())
+    }
+
+    /// The same with another destination of the log.
+    pub(crate) fn start_with(program: &Path, config: &Config, file: &Path, ordinal: usize, log: Stdio) -> Result<Self> {
         fs::write(file, config.to_yaml()?)?;
-        let log = file.with_extension("log");
         let child = Command::new(program)
             .args(["broker", "--config"])
             .arg(file)
@@ -41,10 +45,10 @@ impl Broker {
             .env("NO_COLOR", "1")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(File::create(&log)?)
+            .stderr(log)
             .kill_on_drop(true)
             .spawn()?;
-        Ok(Self { child, log })
+        Ok(Self { child, log: file.with_extension("log") })
     }
 
     /// Returns the log of the process.

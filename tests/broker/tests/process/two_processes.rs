@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use covey_codec::ReasonCode;
 use covey_contract::config::Config;
-use covey_contract::names::OUTDATED_DISK;
+use covey_contract::names::{EXIT_OUTDATED_DISK, OUTDATED_DISK};
 use covey_tests::Result;
 use covey_tests::client::{Client, Options};
 use covey_tests::disk::{contents, copy, differences};
@@ -135,7 +135,7 @@ async fn outlive_the_old_process(local: &Local, dispatcher: &Options, worker: &O
         ensure!(answer.is_none_or(ReasonCode::is_error), "the old process answers {answer:?}");
     }
     let (status, said) = (old.ends().await?, old.said());
-    ensure!(status.code() == Some(1), "the old process ended with {status}: {said}");
+    ensure!(status.code() == Some(EXIT_OUTDATED_DISK), "the old process ended with {status}: {said}");
     ensure!(said.contains(OUTDATED_DISK) && said.contains("another process was start"), "{said}");
 
     let addresses = [local.address(REPLACED)];

@@ -120,6 +120,7 @@ impl Leader {
                     Effect::Will(_) => has_will = true,
                     Effect::Missed(count) => self.context.on_missed(count),
                     Effect::Expired(count) => self.context.on_expired(count),
+                    Effect::Discarded(owner, count) => self.context.on_discarded(&owner, count),
                     Effect::Returned(offline) => self.context.on_returned(Duration::from_millis(offline)),
                 }
             }

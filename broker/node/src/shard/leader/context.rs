@@ -39,6 +39,8 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn on_missed(&self, count: u64);
     /// Counts messages that expired in inboxes.
     fn on_expired(&self, count: u64);
+    /// Counts and logs the messages that were in the inbox of a session or a share when it ended.
+    fn on_discarded(&self, owner: &str, count: u64);
     /// Counts a client that has resumed its session after this time.
     fn on_returned(&self, offline: Duration);
 }

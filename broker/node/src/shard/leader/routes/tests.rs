@@ -96,6 +96,8 @@ impl LeaderContext for Fake {
 
     fn on_expired(&self, _count: u64) {}
 
+    fn on_discarded(&self, _owner: &str, _count: u64) {}
+
     fn on_returned(&self, _offline: std::time::Duration) {}
 }
 

@@ -15,7 +15,7 @@ use covey_core::shard::{Options, ShardState, Share, ShareId, Slot};
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 use tokio::time::Instant;
-use tracing::info;
+use tracing::debug;
 
 use self::handout::{Handout, Reports};
 use super::bodies::Wait;
@@ -138,7 +138,12 @@ impl Shares {
         let is_member = |share: &Share| share.members.get(&held.client).is_some_and(|member| !state.is_gone(member));
         let joined = state.share_of(&held.share).filter(|(_, share)| is_member(share));
         let Some((id, share)) = joined else {
-            info!(client_id = %held.client, filter = %held.share, "the session is no member of its shared subscription");
+            // Usual if the connection has overtaken its join.
+            debug!(
+                client_id = &*held.client,
+                filter = &*held.share,
+                "the session is no member of its shared subscription"
+            );
             return;
         };
         self.handouts.entry(id).or_default().open(link, held, id, &share.inbox);

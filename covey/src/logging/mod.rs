@@ -3,6 +3,9 @@
 //! Every command starts it. A broker then follows the settings of its cluster, which the operator writes beside the
 //! access document.
 
+mod output;
+
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +21,9 @@ use tracing_subscriber::registry::{LookupSpan, Registry};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt, reload};
 
-/// Pause between two looks at the settings.
+use output::Output;
+
+/// Pause between two looks at the settings, and at the number of dropped lines.
 const POLL: Duration = Duration::from_secs(1);
 
 /// Handle on the log of this process.
@@ -26,16 +31,17 @@ const POLL: Duration = Duration::from_secs(1);
 pub(crate) struct Logging {
     filter: reload::Handle<EnvFilter, Registry>,
     is_json: Arc<AtomicBool>,
+    output: Arc<Output>,
     /// Settings of the command line.
     initial: Settings,
     current: Settings,
 }
 
 impl Logging {
-    /// Starts to log to stderr.
+    /// Starts to log to stderr, also the messages of panics.
     ///
     /// # Errors
-    /// If the filter is not valid, or the process logs already.
+    /// If the filter is not valid, stderr is not usable, or the process logs already.
     pub(crate) fn start(initial: Settings) -> anyhow::Result<Self> {
         let filter = EnvFilter::try_new(&initial.filter);
         let filter = filter
@@ -43,14 +49,29 @@ impl Logging {
         let (filter, handle) = reload::Layer::new(filter);
         let is_json = Arc::new(AtomicBool::new(initial.json));
         let colours = io::IsTerminal::is_terminal(&io::stderr());
+        let output = Arc::new(Output::new(io::stderr()).context("failed to open standard error")?);
         let format = Format {
-            text: fmt::layer().with_writer(io::stderr).with_ansi(colours),
-            json: fmt::layer().json().with_writer(io::stderr),
+            text: fmt::layer().with_writer(Arc::clone(&output)).with_ansi(colours),
+            json: fmt::layer().json().with_writer(Arc::clone(&output)),
             is_json: Arc::clone(&is_json),
         };
         let started = tracing_subscriber::registry().with(filter).with(format).try_init();
         started.map_err(|error| anyhow::anyhow!("failed to start logging: {error}"))?;
-        Ok(Self { filter: handle, is_json, current: initial.clone(), initial })
+        write_panics(Arc::clone(&output));
+        Ok(Self { filter: handle, is_json, output, current: initial.clone(), initial })
+    }
+
+    /// Returns a task that logs how many lines were dropped, as soon as stderr takes lines again.
+    pub(crate) fn report_dropped(&self) -> impl Future<Output = ()> + use<> {
+        let output = Arc::clone(&self.output);
+        async move {
+            loop {
+                tokio::time::sleep(POLL).await;
+                if let Some(count) = output.take_dropped() {
+                    tracing::error!(count, "log lines were dropped, because standard error was not read fast enough");
+                }
+            }
+        }
     }
 
     /// Reads the settings in `folder` and applies them if they have changed.
@@ -79,6 +100,25 @@ impl Logging {
             self.look(folder).await;
         }
     }
+}
+
+/// Writes a line to stderr, whatever the settings. It is dropped if that is a full pipe, so that the process can end.
+pub(crate) fn print_line(line: &str) {
+    if let Ok(output) = Output::new(io::stderr()) {
+        output.write_line(line.as_bytes());
+    }
+}
+
+/// Replaces the standard panic hook, which waits for the reader of stderr. The panic would not reach its supervisor meanwhile.
+fn write_panics(output: Arc<Output>) {
+    std::panic::set_hook(Box::new(move |panic| {
+        let thread = std::thread::current();
+        output.write_line(format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>")).as_bytes());
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            output.write_line(backtrace.to_string().as_bytes());
+        }
+    }));
 }
 
 /// Writes events as text or as JSON. Both formats see every span, so that the lines of a connection that was opened before
