@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use covey_contract::config::Storage;
 use covey_log::segment::Log;
@@ -17,7 +18,7 @@ use super::types::{GroupStatus, Tuning};
 
 /// Multiple of [`Tuning::max_log_behind`] that is kept at most. A restart reads all of it.
 const CATCH_UP_FACTOR: u64 = 16;
-/// Rounds without progress after which a replica does not count as catching up. The installation of a snapshot shows none.
+/// Rounds without progress after which a replica does not count as catching up.
 const PATIENCE_ROUNDS: u32 = 60;
 
 /// State that the upkeep of a group shares with the streams to its other replicas. The streams report their progress, and the
@@ -26,6 +27,8 @@ const PATIENCE_ROUNDS: u32 = 60;
 pub(super) struct Marks {
     /// Number of frames of snapshots that were sent.
     pub(super) snapshot_frames: AtomicU64,
+    /// Each transfer of a snapshot has a clone until it is answered. The replica answers after it has loaded all rows.
+    pub(super) transfers: Arc<()>,
     /// Index up to which the log is to be purged. A stream of entries that is behind it has to end: openraft would postpone
     /// this and all later purges for it.
     pub(super) purge_up_to: AtomicU64,
@@ -66,11 +69,13 @@ pub(super) struct CatchUp {
 
 impl CatchUp {
     /// Takes in a round, and returns whether a replica catches up: it gets a snapshot, or entries up to `pinned`.
-    pub(super) fn is_under_way(&mut self, status: &GroupStatus, snapshot_frames: u64, pinned: Option<u64>) -> bool {
+    pub(super) fn is_under_way(&mut self, status: &GroupStatus, marks: &Marks, pinned: Option<u64>) -> bool {
         let before = std::mem::replace(&mut self.matched, matched(status).collect());
         let gets_old_entries =
             |(node, now): (&NodeId, &u64)| Some(*now) < pinned && before.get(node).is_some_and(|before| before < now);
-        let gets_snapshot = std::mem::replace(&mut self.snapshot_frames, snapshot_frames) != snapshot_frames;
+        let frames = marks.snapshot_frames.load(Ordering::Relaxed);
+        let gets_snapshot =
+            std::mem::replace(&mut self.snapshot_frames, frames) != frames || Arc::strong_count(&marks.transfers) > 1;
         let has_progress = gets_snapshot || self.matched.iter().any(gets_old_entries);
         self.patience = if has_progress { PATIENCE_ROUNDS } else { self.patience.saturating_sub(1) };
         self.patience > 0
@@ -103,11 +108,16 @@ mod tests {
 
     #[test]
     fn a_replica_catches_up_while_it_gets_a_snapshot_or_old_entries_and_for_some_rounds_afterwards() {
-        let (mut catch_up, pinned) = (CatchUp::default(), Some(500));
-        let mut rounds =
-            |matched, frames| (0..100).filter(|_| catch_up.is_under_way(&status(matched), frames, pinned)).count();
+        let (mut catch_up, marks, pinned) = (CatchUp::default(), Marks::default(), Some(500));
+        let mut rounds = |matched, frames| {
+            marks.snapshot_frames.store(frames, Ordering::Relaxed);
+            (0..100).filter(|_| catch_up.is_under_way(&status(matched), &marks, pinned)).count()
+        };
         assert_eq!(rounds(10, 0), 0, "it is absent");
         assert_eq!(rounds(10, 1), 60, "it gets a snapshot");
+        let transfer = marks.transfers.clone();
+        assert_eq!(rounds(10, 1), 100, "it loads the snapshot");
+        drop(transfer);
         assert_eq!(rounds(400, 1), 60, "it gets old entries");
         assert_eq!(rounds(900, 1), 0, "it needs no old entries");
     }

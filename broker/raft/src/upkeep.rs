@@ -59,7 +59,7 @@ async fn look_after(
     loop {
         ticks.tick().await;
         let (status, mut pinned) = (group.status(), volume.pinned(group.id.get(), tuning.max_log_behind));
-        if catch_up.is_under_way(&status, group.marks.snapshot_frames.load(Ordering::Relaxed), pinned) {
+        if catch_up.is_under_way(&status, &group.marks, pinned) {
             pinned = volume.pinned(group.id.get(), volume.catch_up_limit(tuning));
         }
         // Not `status.commit`: a heartbeat raises it beyond the entries that this replica has, and so beyond any purge.

@@ -209,6 +209,7 @@ impl Client {
 
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, RpcError> {
         let mut peer = self.peer(Purpose::Snapshot).await?;
+        let _transfer = Arc::clone(&self.factory.marks.transfers);
         let group = u32::from(self.factory.group.get());
         let (from, to) = (self.factory.context.node.get(), self.target.get());
         let first = proto::SnapshotChunk { group, from, header: body(&(vote, snapshot.meta))?, data: Bytes::new(), to };

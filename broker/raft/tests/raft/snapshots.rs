@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -298,6 +299,35 @@ async fn a_replica_catches_up_although_the_log_moves_on_while_its_snapshot_is_se
         eventually("the log did not shrink", || cluster.nodes[&id].log.metrics().bytes < 512 << 10).await;
     }
     cluster.assert_no_fatal();
+}
+
+/// The replica loads the snapshot for longer than a leader waits for progress, and the log moves on meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replica_catches_up_although_the_log_moves_on_while_it_loads_its_snapshot() {
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 128 << 10, ..tiny() });
+    cluster.segment_bytes = 32 << 10;
+    cluster.form().await;
+    cluster.stop(3).await;
+    for number in 0..10 {
+        cluster.write(OTHER, command(1, number, 64 << 10)).await;
+    }
+    eventually("the log was not purged", || [1, 2].iter().all(|id| cluster.cluster(*id).status(OTHER).purged > 5))
+        .await;
+    let (net, sent) = (Arc::clone(&cluster.net), cluster.net.snapshots_sent.load(Ordering::Relaxed));
+    let load = 100 * tiny().check_every;
+    cluster.on_last_load = Some(Arc::new(move || {
+        if net.snapshots_sent.load(Ordering::Relaxed) > sent {
+            std::thread::sleep(load);
+        }
+    }));
+    cluster.start(3, 2).await;
+    let (mut ticks, deadline) = (interval(Duration::from_millis(100)), Instant::now() + PATIENCE);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while cluster.write(OTHER, command(1, 0, 8 << 10)).await.index > cluster.cluster(3).status(OTHER).applied + 3 {
+        assert!(Instant::now() < deadline, "the replica is still behind");
+        ticks.tick().await;
+    }
+    cluster.stop_all().await;
 }
 
 /// openraft purges nothing while a stream of entries is behind the index up to which it is to purge.
