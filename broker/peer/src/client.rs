@@ -20,7 +20,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use super::identity::{self, Role};
-use super::stream::Stream;
+use super::stream::{Stream, tune};
 use super::tls::Tls;
 
 /// Timeout of name resolution, TCP and TLS together.
@@ -186,7 +186,7 @@ async fn open_by_name(tls: &Tls, host: &str, port: u16) -> Result<TlsStream<TcpS
 /// Connects to an address and checks the identity of the peer.
 async fn open_at(tls: &Tls, address: SocketAddr) -> Result<TlsStream<TcpStream>, ConnectError> {
     let socket = TcpStream::connect(address).await.map_err(ConnectError::Connect)?;
-    socket.set_nodelay(true).map_err(ConnectError::Connect)?;
+    tune(&socket).map_err(ConnectError::Connect)?;
     let name =
         ServerName::try_from(names::PEER_TLS_NAME).map_err(|error| ConnectError::Tls(io::Error::other(error)))?;
     let io = TlsConnector::from(tls.client()).connect(name, socket).await.map_err(ConnectError::Tls)?;

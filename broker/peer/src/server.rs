@@ -28,7 +28,7 @@ use tonic::transport::Server;
 use tracing::{debug, warn};
 
 use super::identity::{self, Role};
-use super::stream::Stream;
+use super::stream::{Stream, tune};
 use super::tls::Tls;
 
 /// HTTP/2 streams that a peer may reset before they are accepted.
@@ -214,7 +214,7 @@ enum HandshakeError {
 }
 
 async fn handshake(socket: TcpStream, tls: &Tls, role: Role) -> Result<TlsStream<TcpStream>, HandshakeError> {
-    socket.set_nodelay(true)?;
+    tune(&socket)?;
     let io = TlsAcceptor::from(tls.server()).accept(socket).await?;
     let certificate = io.get_ref().1.peer_certificates().and_then(<[_]>::first);
     identity::check_uri(certificate, &tls.uri(role))?;

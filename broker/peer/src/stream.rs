@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use parking_lot::Mutex;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio_util::task::AbortOnDropHandle;
@@ -21,6 +23,15 @@ use tonic::transport::server::Connected;
 const GATHERED_BYTES: usize = 128 << 10;
 /// Bytes of a full TLS record (RFC 8446, section 5.1). From this many on the task waits for no more.
 const RECORD_BYTES: usize = 16 << 10;
+/// Bytes that may wait unsent in a socket. An HTTP/2 ping waits behind them, and the 4 MiB that Linux allows would need a link of 2 MB/s
+/// to pass within its timeout.
+const UNSENT_BYTES: u32 = 128 << 10;
+
+/// Sets the options of a socket between two nodes.
+pub(super) fn tune(socket: &TcpStream) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_BYTES)
+}
 
 /// A stream and the value that is dropped with it. Written bytes are sent without a flush, and a flush does not wait for that. A
 /// shutdown does. Dropping the stream drops the bytes that are not sent.

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use covey_contract::proto;
 use covey_contract::proto::peer_client::PeerClient;
 use covey_types::{GroupId, NodeId};
-use futures::future::BoxFuture;
+use futures::StreamExt as _;
+use futures::future::{BoxFuture, try_join};
 use futures::stream::BoxStream;
-use futures::{FutureExt as _, StreamExt as _};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -177,10 +177,12 @@ impl Client {
         limit: Duration,
     ) -> Result<T, RpcError> {
         let request = self.request(kind, payload);
-        // A candidate connects for its entries meanwhile. The attempt goes on without its future.
-        drop(self.peer(Purpose::Entries).now_or_never());
+        // A winner that cannot send its first entry would have the longest log, and refuse its vote to all others.
+        let is_candidate = matches!(kind, KIND_VOTE | KIND_PRE_VOTE);
+        let entries = async { if is_candidate { self.peer(Purpose::Entries).await.map(drop) } else { Ok(()) } };
         let exchange = async {
-            let reply = self.peer(Purpose::Raft).await?.raft(request).await.map_err(|status| failed(&status))?;
+            let (mut peer, ()) = try_join(self.peer(Purpose::Raft), entries).await?;
+            let reply = peer.raft(request).await.map_err(|status| failed(&status))?;
             read_reply(&reply.into_inner())
         };
         match timeout(limit, exchange).await {

@@ -284,6 +284,21 @@ async fn requests_to_a_silent_leader_end_when_another_node_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_cannot_connect_for_its_entries_does_not_keep_another_from_leading() {
+    // One of the two followers asks for votes before the other.
+    for step in [0, 1] {
+        let mut cluster = TestCluster::formed(quiet()).await;
+        cluster.converged(GROUP).await;
+        let former = cluster.leader(GROUP).await;
+        let unfit = 1 + (former + step) % 3;
+        cluster.net.without_entries.write().insert(unfit);
+        cluster.stop(former).await;
+        cluster.leader_where(GROUP, |leader| leader != former && leader != unfit).await;
+        cluster.stop_all().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_cannot_connect_for_its_entries_is_replaced() {
     let mut cluster = TestCluster::formed(quiet()).await;
     let former = cluster.leader(GROUP).await;
