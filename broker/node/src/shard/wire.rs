@@ -113,6 +113,11 @@ pub(crate) enum FromShard {
     DeliverShared(SharedDelivery),
 }
 
+impl FromShard {
+    /// Operations of the node wait for the log. It is the answer to no call, so each version takes it as a heartbeat.
+    pub(crate) const STILL_WAITING: Self = Self::Answer { id: 0, outcome: Outcome::Done };
+}
+
 /// Messages of a share for one of its members.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SharedDelivery {

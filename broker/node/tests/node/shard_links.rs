@@ -127,3 +127,25 @@ async fn heartbeats_are_answered_while_large_entries_cross_slow_links() {
     };
     undisturbed(|_| (), scenario).await;
 }
+
+/// Each node sends more than the shard commits in the time after which a link without answers is opened again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_messages_wait_behind_a_long_queue_gets_their_answers() {
+    let mut cluster = one_shard::cluster(one_shard::keep_clients).await;
+    // With 1,024 matching filters an entry takes three messages, and with this delay the shard commits 240 a second.
+    let level = |pattern: u32, bit: u32| if pattern >> bit & 1 == 1 { "+" } else { "a" };
+    let overlapping =
+        (0..1024).map(|pattern| filter(&(0..10).map(|bit| level(pattern, bit)).collect::<Vec<_>>().join("/")));
+    let subscriber = cluster.admitted(2, "subscriber").await;
+    within("SUBACK", subscriber.session.subscribe(overlapping.collect())).await;
+    one_shard::disconnect(&subscriber.session).await;
+    let (near, far) = (cluster.admitted(2, "near").await, cluster.admitted(1, "far").await);
+    (0..2).for_each(|other| cluster.links().delay(2, other, Duration::from_millis(50)));
+    let job = message(&["a"; 10].join("/"), "job");
+    let [_ahead, mut behind] =
+        [&near, &far].map(|client| (0..5000).map(|_| client.session.publish(job.clone(), None)).collect::<Vec<_>>());
+    assert_eq!(within("the first PUBACK", behind.remove(0)).await, Published::Accepted);
+    for ordinal in 0..3 {
+        cluster.stop(ordinal).await;
+    }
+}

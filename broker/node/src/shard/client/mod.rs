@@ -34,6 +34,10 @@ use crate::publish::Attempt;
 use crate::publish::message::with_retained_index;
 use crate::window::{self, Dropped};
 
+/// Bytes that a message is charged in the window for each inbox that it is expected to reach, beyond the first. So a full window is
+/// less than a second of work for the shard, and a claim behind it is answered in time (docs/adr/0050-long-queues.md).
+const INBOX_BYTES: usize = 32;
+
 /// Receiver of deliveries and of lost sessions.
 pub(crate) trait DeliverySink: Send + Sync + 'static {
     /// Handles a frame that answers neither an operation nor `Attach`. Returns deliveries to acknowledge to the leader:
@@ -86,7 +90,9 @@ struct State {
     number: u64,
     /// Messages without an outcome, by number.
     enqueues: BTreeMap<u64, (Enqueue, oneshot::Sender<Outcome>, Charge)>,
-    /// Id of the last call; it is not reset, so a late answer of an earlier epoch matches no call.
+    /// Moving average of the charge for the inboxes that recent messages have matched, in bytes.
+    fan_out_bytes: usize,
+    /// Id of the last call, from 1; it is not reset, so a late answer of an earlier epoch matches no call.
     call: u64,
     /// Calls without an answer, by id.
     calls: BTreeMap<u64, Call>,
@@ -193,7 +199,9 @@ impl ShardClient {
         state.number += 1;
         let number = state.number;
         let floor = state.enqueues.first_key_value().map_or(number, |(lowest, _)| *lowest);
-        let charge = self.window.charge(window::size(&publication));
+        // The room beyond the window is for wills and for messages whose connection has ended, which cannot wait with it.
+        let fan_out_bytes = if self.window.is_exceeded() { 0 } else { state.fan_out_bytes };
+        let charge = self.window.charge(window::size(&publication) + fan_out_bytes);
         let enqueue = Enqueue { sender: SenderSeq { node: self.node, epoch, number, floor }, publication };
         state.waiting.get_or_insert_with(Instant::now);
         if attempt == Attempt::Repeated {
@@ -348,6 +356,11 @@ impl State {
         self.send(|| ToShard::Call { id, operation: operation.clone() });
         self.calls.insert(id, Call { operation, answer, until, is_sent: self.link.is_some(), _bound: bound });
         receiver
+    }
+
+    /// Notes the number of inboxes that a message has matched.
+    fn note_fan_out(&mut self, matched: u32) {
+        self.fan_out_bytes = (15 * self.fan_out_bytes + INBOX_BYTES * matched.saturating_sub(1) as usize) / 16;
     }
 
     /// Sends on the link, if there is one; forgets a closed one.

@@ -216,7 +216,7 @@ impl ShardClient {
     }
 
     /// Resolves an `Enqueue`. Returns `false` if the link must be reopened: on a gap, to resend in order, and after its epoch.
-    fn enqueued(&self, epoch: NodeEpoch, number: u64, outcome: Outcome) -> bool {
+    pub(super) fn enqueued(&self, epoch: NodeEpoch, number: u64, outcome: Outcome) -> bool {
         match outcome {
             Outcome::Gap { expected } => {
                 debug!(
@@ -235,6 +235,9 @@ impl ShardClient {
                         return false;
                     }
                     state.waiting = None;
+                    if let Outcome::Enqueued { matched, .. } = outcome {
+                        state.note_fan_out(matched);
+                    }
                     state.enqueues.remove(&number)
                 };
                 if let Some((_, answer, _)) = answered {

@@ -21,6 +21,29 @@ async fn a_claim_that_no_leader_has_got_leaves_nothing_behind() {
     assert!(client.state.lock().calls.is_empty());
 }
 
+#[test]
+fn the_window_takes_fewer_messages_while_they_match_many_inboxes() {
+    let (client, epoch) =
+        (ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0), NodeEpoch::FIRST);
+    client.reset(Some(epoch));
+    let fill_and_answer = |matched| {
+        while !client.window().is_exceeded() {
+            let publication = crate::publish::message::of_broker(crate::publish::message::text("a"), "1".into());
+            drop(client.enqueue(epoch, publication, Attempt::First));
+        }
+        let numbers: Vec<u64> = client.state.lock().enqueues.keys().copied().collect();
+        numbers
+            .iter()
+            .filter(|number| client.enqueued(epoch, **number, Outcome::Enqueued { matched, accepted: 1 }))
+            .count()
+    };
+    let [first, broad, later, narrow] = [2500, 1, 1, 1].map(fill_and_answer);
+    assert!(
+        first > 30_000 && (100..110).contains(&broad) && later > broad && narrow == first,
+        "{first} {broad} {later} {narrow}"
+    );
+}
+
 /// A leader on another node that answers `Attach`, and whose link takes only the frames that the test receives.
 struct SlowLeader(mpsc::UnboundedSender<(ToShard, Option<Charge>)>);
 

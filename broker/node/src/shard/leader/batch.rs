@@ -4,7 +4,7 @@
 //! they make, and a connection still holds its session when they are applied. They join the queue at its front, at the beginning of a
 //! round. A round also has as many of the operations that wait, so clients that drain backlogs cannot keep those out of the log.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,6 +60,21 @@ pub(super) enum Waiter {
     Retained(Box<Rest>, Size, #[expect(dead_code, reason = "it counts until it is dropped")] Arc<Charge>),
     /// The last operation of a slice of due sessions, after which the next slice is proposed.
     DueSessions,
+}
+
+impl Waiter {
+    /// Returns the link that waits for the outcome; `None` for an operation of the leader.
+    fn link(&self) -> Option<LinkId> {
+        match self {
+            Self::Call { link, .. }
+            | Self::Acknowledged { link, .. }
+            | Self::Enqueue { link, .. }
+            | Self::Subscribe { link, .. }
+            | Self::Claim { link, .. }
+            | Self::Refused { link, .. } => Some(*link),
+            Self::None | Self::Retained(..) | Self::DueSessions => None,
+        }
+    }
 }
 
 /// Result of one entry: its outcomes, or `None` if it was not committed or that is unknown.
@@ -165,6 +180,25 @@ impl Batch {
         self.bytes -= earlier.and_then(|position| self.queue.remove(position)).map_or(0, |(.., bytes)| bytes);
         self.push_first(Operation::LimitQueues(limits), Waiter::None);
         self.round -= usize::from(earlier.is_some_and(|position| position + 1 < self.round));
+    }
+
+    /// Drops the messages of a link that has ended. Its node sends them again, and each copy would take as long as the first.
+    pub(super) fn drop_messages_of(&mut self, ended: LinkId) {
+        let (round, mut position) = (self.round, 0);
+        self.queue.retain(|(_, waiter, bytes)| {
+            let goes = matches!(waiter, Waiter::Enqueue { link, .. } if *link == ended);
+            if goes {
+                self.bytes -= bytes;
+                self.round -= usize::from(position < round);
+            }
+            position += 1;
+            !goes
+        });
+    }
+
+    /// Returns the links whose operations are not proposed yet.
+    pub(super) fn waiting_links(&self) -> BTreeSet<LinkId> {
+        self.queue.iter().filter_map(|(_, waiter, _)| waiter.link()).collect()
     }
 
     /// Returns whether an entry is due and the pipeline has room for it.
@@ -292,6 +326,20 @@ mod tests {
         assert_eq!(take(&mut batch, &many), [Operation::LimitQueues(limits), Operation::Sweep]);
         assert_eq!(take(&mut batch, &many[..1]), [many[0].clone(), later]);
         assert!(!batch.is_due());
+    }
+
+    #[test]
+    fn the_messages_of_a_link_that_has_ended_leave_the_queue_and_its_calls_stay() {
+        let (mut batch, [ended, open]) = (Batch::new(0), [1, 2]);
+        let done = |will| Operation::WillDone { will };
+        for (number, link) in (0..).zip([ended, open, ended]) {
+            batch.push(done(number), Waiter::Enqueue { link, number });
+        }
+        batch.push(done(3), Waiter::Call { link: ended, id: 1 });
+        batch.round = 2;
+        batch.drop_messages_of(ended);
+        assert_eq!([(); 2].map(|()| take(&mut batch, &[])), [[done(1)], [done(3)]]);
+        assert_eq!((batch.bytes, batch.waiting_links().len()), (0, 0));
     }
 
     #[test]

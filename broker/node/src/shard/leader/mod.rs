@@ -309,6 +309,7 @@ fn send(term: &mut Term, link: LinkId, frame: FromShard) {
 
 fn drop_link(term: &mut Term, link: LinkId) {
     term.links.remove(&link);
+    term.batch.drop_messages_of(link);
     term.deliveries.drop_link(link);
     term.shares.drop_link(link);
 }

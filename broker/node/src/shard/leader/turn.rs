@@ -12,7 +12,7 @@ use super::retained::Slice;
 use super::routes::Step;
 use super::sent::Sent;
 use super::wills::Progress;
-use super::{Leader, Term, audit, note_acknowledged, send_all};
+use super::{Leader, Term, audit, note_acknowledged, send, send_all};
 use crate::shard::link::Inbound;
 use crate::shard::wire::FromShard;
 use crate::turn::TURN;
@@ -78,6 +78,7 @@ impl Leader {
                 self.watch_timers(term);
                 self.watch_nodes(term);
                 self.ask_about_members(term);
+                report_waiting(term);
                 return !self.is_stuck(term);
             }
             Input::AcknowledgementsDue => term.batch.ask_for_round(),
@@ -146,5 +147,12 @@ impl Leader {
             }
             send_all(term, handed.output);
         }
+    }
+}
+
+/// Tells the nodes whose operations wait in the batch that their links work. They would open new ones and send everything again.
+fn report_waiting(term: &mut Term) {
+    for link in term.batch.waiting_links() {
+        send(term, link, FromShard::STILL_WAITING);
     }
 }
