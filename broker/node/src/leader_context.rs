@@ -101,7 +101,11 @@ impl LeaderContext for NodeLeaderContext {
     }
 
     fn has_room_for_session(&self, of_user: usize) -> bool {
-        of_user < self.sessions_per_user && !self.sessions.is_nearly_full()
+        of_user < self.sessions_per_user && !self.is_nearly_full()
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        self.sessions.is_nearly_full()
     }
 
     fn on_overrun(&self) {

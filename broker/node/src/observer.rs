@@ -9,7 +9,8 @@ pub trait Observer: Send + Sync + 'static {
     /// A QoS 0 message was dropped because too many bytes of its publisher wait to be routed, or too many wait for a
     /// link to a shard or a node.
     fn dropped_unrouted(&self);
-    /// A retained message of QoS 0 was dropped because the retained messages are at their limit.
+    /// A retained message of QoS 0 was dropped because the retained messages are at their limit, or a will was not queued because the
+    /// volume is nearly full.
     fn dropped_no_room(&self);
     /// A QoS 0 message was dropped because its subscriber has got a newer retained message of the topic.
     fn dropped_outdated(&self);

@@ -217,6 +217,7 @@ impl Parts {
             observer,
             budget,
             unanswered: Unanswered::default(),
+            wills_in_reserve: AtomicU64::new(0),
             will_wait: WillWait::default(),
             deferred_ends: TaskTracker::new(),
             is_nearly_full: AtomicBool::new(false),
@@ -294,6 +295,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
         retained: node.retained.clone(),
         lease: node.lease.clone(),
         judge,
+        sessions: node.sessions.clone(),
     };
     let context = Arc::new(NodeLeaderContext {
         raft: node.raft.clone(),

@@ -203,7 +203,7 @@ label!(
     Qos0Slow = "qos0_slow",
     /// A QoS 0 message came after its subscriber had got a newer retained message of the topic.
     Outdated = "outdated",
-    /// A retained message of QoS 0 found the retained messages at their limit, or the volume nearly full.
+    /// A retained message of QoS 0 found the retained messages at their limit, or the volume nearly full. So did a will for queues.
     NoRoom = "no_room",
 });
 

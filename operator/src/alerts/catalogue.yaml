@@ -426,7 +426,7 @@ alerts:
   - panel "Dropped by reason" shows the reason
   - qos0_slow means that subscribers read QoS 0 too slowly; too_large means that a message is larger than the Maximum Packet Size of its subscriber
   - publish_queue_full means that QoS 0 messages come faster than a shard or another broker takes them, or wait behind retained or QoS 2 publishes of their client; look at the CPU of the brokers, the network between them, and MqttFsyncSlow
-  - no_room means that retained messages of QoS 0 are neither stored nor delivered; see MqttRetainedNearLimit and MqttStorageLow
+  - no_room means that retained messages of QoS 0 are neither stored nor delivered, or that wills reach no queue; see MqttRetainedNearLimit and MqttStorageLow
   - queue_full and peer_unreachable have alerts of their own (MqttSessionMissedMessages, MqttPeerDeliveryDropped)
   avoid: Do not raise limits before the client that causes it is known.
   clients: >-

@@ -55,6 +55,8 @@ pub(crate) enum Fill {
     Stored,
     /// A will. The others leave it room.
     Will,
+    /// A will for which the volume has no room. It goes to no shard that would queue it.
+    UnqueuedWill,
 }
 
 impl Fill {
@@ -62,7 +64,7 @@ impl Fill {
         match self {
             Self::Window => WINDOW_BYTES,
             Self::Stored => WINDOW_BYTES / 2 * 3,
-            Self::Will => WINDOW_BYTES * 2,
+            Self::Will | Self::UnqueuedWill => WINDOW_BYTES * 2,
         }
     }
 }
@@ -169,8 +171,11 @@ impl Router {
             let shards = self.meta.state.read().matches(name);
             (shards, self.peers.wanting(name))
         });
-        let (shards, peers) = matched.ok_or(Unrouted::NoLease)?;
+        let (mut shards, peers) = matched.ok_or(Unrouted::NoLease)?;
         let is_kept = |qos: QoS| qos.min(published) > QoS::AtMostOnce;
+        if fill == Fill::UnqueuedWill {
+            shards.retain(|_, qos| !is_kept(*qos));
+        }
         let keeping = shards.iter().filter(|(_, qos)| is_kept(**qos)).filter_map(|(id, _)| self.shards.get(id.index()));
         let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
         if let Some(full) =

@@ -17,6 +17,7 @@ use super::pending_ack::PendingAck;
 use super::retained::RetainedMessages;
 use super::route::{Attempt, Fill, Router, Unrouted};
 use crate::lease::Lease;
+use crate::session::NodeSessions;
 use crate::transient::Peers;
 use crate::turn::Turn;
 
@@ -57,6 +58,8 @@ pub(crate) struct WillPublisher {
     pub(crate) lease: Arc<Lease>,
     /// Asked about each will that names its author.
     pub(crate) judge: WillJudge,
+    /// Knows whether the volume is nearly full.
+    pub(crate) sessions: NodeSessions,
     /// Time of routing. A leader polls all its wills in one go, unless they wait for this lock.
     pub(crate) turn: Mutex<Turn>,
 }
@@ -80,6 +83,14 @@ impl WillPublisher {
             log_limited!(INFO, user, client_id, "will discarded, the rules no longer allow it");
             return;
         }
+        let fill = if self.sessions.take_room_for_will(&will) {
+            Fill::Will
+        } else {
+            let topic = cut(&will.topic, NAME_BYTES);
+            log_limited!(WARN, topic, "a will reaches no queue, because the volume is nearly full");
+            self.router.observer.dropped_no_room();
+            Fill::UnqueuedWill
+        };
         let sent = Notify::new();
         let impatient = async {
             sent.notified().await;
@@ -88,17 +99,17 @@ impl WillPublisher {
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = self.deliver(&key, &will, &sent) => {}
+            () = self.deliver(&key, &will, fill, &sent) => {}
             () = impatient => {}
         }
     }
 
     /// Routes a will until all its receivers have answered. Notifies `sent` after each attempt has begun.
-    async fn deliver(&self, key: &str, will: &Will, sent: &Notify) {
+    async fn deliver(&self, key: &str, will: &Will, fill: Fill, sent: &Notify) {
         loop {
             if let Some(epoch) = self.lease.epoch()
                 && self.lease.until_valid(epoch).await.is_ok()
-                && let Some(pending) = self.route(key, will, epoch).await
+                && let Some(pending) = self.route(key, will, fill, epoch).await
             {
                 sent.notify_one();
                 if pending.outcome().await.is_some() {
@@ -110,7 +121,7 @@ impl WillPublisher {
     }
 
     /// Stores the will if it is retained, and routes it. Returns `None` if the lease was lost.
-    async fn route(&self, key: &str, will: &Will, epoch: NodeEpoch) -> Option<PendingAck> {
+    async fn route(&self, key: &str, will: &Will, fill: Fill, epoch: NodeEpoch) -> Option<PendingAck> {
         // A decoded message must not live across an await. It is a copy that no limit counts, up to 13 times as large as the
         // body if that has many user properties, and all wills of a dead node wait here at once.
         let Some(is_empty) = message::is_empty(&will.body) else {
@@ -131,7 +142,7 @@ impl WillPublisher {
             publication.retained_index = Some(self.retain(&publication, is_empty, epoch).await?);
         }
         loop {
-            match in_turn(&self.turn, || self.router.route(&publication, Attempt::First, Fill::Will, epoch)).await {
+            match in_turn(&self.turn, || self.router.route(&publication, Attempt::First, fill, epoch)).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,
@@ -173,7 +184,7 @@ mod tests {
     use super::*;
     use crate::turn::TURN;
 
-    fn future_size<'a, F>(_: impl Fn(&'a WillPublisher, &'a str, &'a Will, NodeEpoch) -> F) -> usize {
+    fn future_size<'a, F>(_: impl Fn(&'a WillPublisher, &'a str, &'a Will, Fill, NodeEpoch) -> F) -> usize {
         size_of::<F>()
     }
 

@@ -31,6 +31,8 @@ use crate::transient::TransientSession;
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The part of it in which it may wait for earlier CONNECTs with its client id. A later claim would only close their connection.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Bytes of the reserve of a volume that the wills which one node publishes may take.
+const WILL_RESERVE_BYTES: u64 = 16 << 20;
 
 /// The node's sessions, as connections use them.
 #[derive(Debug, Clone)]
@@ -121,6 +123,19 @@ impl NodeSessions {
 
     pub(crate) fn set_nearly_full(&self, is_nearly_full: bool) {
         self.0.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
+        if !is_nearly_full {
+            self.0.wills_in_reserve.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether the volume has room to queue a will. A will cannot be refused as a publish is, and the next CONNECT of its
+    /// device waits for it. So wills get a part of the reserve, but a client that connects again and again must not use it up.
+    pub(crate) fn take_room_for_will(&self, will: &Will) -> bool {
+        // Each shard may store it.
+        let bytes = will.bytes() * u64::from(self.0.config.cluster.shards);
+        !self.is_nearly_full()
+            || !self.0.router.must_store(&will.topic, will.qos)
+            || self.0.wills_in_reserve.fetch_add(bytes, Ordering::Relaxed) < WILL_RESERVE_BYTES
     }
 
     /// Commits a claim, and returns its connection and its outcome. Returns `None` if the shard did not answer in time; a

@@ -53,6 +53,8 @@ pub(crate) struct SessionContext {
     pub(crate) deferred_ends: TaskTracker,
     /// Set while less than the reserve of the volume is free. Messages that have to be stored are refused then.
     pub(crate) is_nearly_full: AtomicBool,
+    /// Bytes of the wills that were to be queued since the volume is nearly full.
+    pub(crate) wills_in_reserve: AtomicU64,
     /// Number of the next connection.
     pub(crate) connections: AtomicU64,
     /// Starts the tasks of sessions.

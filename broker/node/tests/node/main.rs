@@ -16,6 +16,7 @@ mod one_shard;
 mod options;
 mod partitions;
 mod redelivery;
+mod reserve;
 mod resize;
 mod retained;
 mod retained_limit;

@@ -130,6 +130,8 @@ enum Supply {
     Short(usize),
     /// Half of the reserve for the queues of clients that keep up is used.
     Exhausted,
+    /// The volume is nearly full, and each session stores its own copies.
+    NoSpace,
 }
 
 impl Supply {
@@ -153,7 +155,7 @@ impl Reader {
         match supply {
             Supply::Plenty(room) => room,
             Supply::Short(room) if has_taken_all() => room.min(MAX_UNSENT.saturating_sub(self.proposed.messages)),
-            Supply::Short(_) => 0,
+            Supply::Short(_) | Supply::NoSpace => 0,
             // The other half is for live messages.
             Supply::Exhausted => (GUARANTEED / 2).saturating_sub(session.inbox.len() + self.proposed.messages),
         }
@@ -378,6 +380,9 @@ impl Leader {
 
     /// Returns what is left of the memory of all queues once the proposed slices and limits are applied.
     fn supply(&self, term: &Term, state: &ShardState) -> Supply {
+        if self.context.is_nearly_full() {
+            return Supply::NoSpace;
+        }
         let used = state.index_bytes() + term.readings.proposed_index_bytes();
         let supply = |limits| Supply::of(limits, used, self.memory.queue_reserve());
         term.limits.queues.map_or(Supply::Plenty(usize::MAX), supply)

@@ -88,6 +88,10 @@ impl LeaderContext for Fake {
         true
     }
 
+    fn is_nearly_full(&self) -> bool {
+        false
+    }
+
     fn on_overrun(&self) {}
 
     fn on_unreachable(&self) {}
