@@ -36,6 +36,9 @@ pub(super) fn checksum(level: u32) -> u64 {
     if level >= crate::shard::SWEPT_MEMBERS {
         log.many_members();
     }
+    if level >= crate::shard::CHARGED_SHARES {
+        log.many_identifiers();
+    }
     log.trace.checksum
 }
 
@@ -251,6 +254,27 @@ impl Log {
         }
         self.apply(vec![Operation::NodeDown { node, epoch }]);
         self.random_entries(20);
+    }
+
+    /// Messages beyond the limits of the queues, with one subscription identifier more each.
+    fn many_identifiers(&mut self) {
+        let limits = Limits { messages: 100, bytes: 1 << 20, subscriptions: 100 };
+        let claim = Claim { node: NodeId::new(11), limits, ..self.valid_claim("identified") };
+        let no_room = Operation::LimitQueues(QueueLimits { backlogs: 0, all: 0 });
+        self.apply(vec![Operation::LimitSubscriptions { bytes: 1 << 40 }, no_room, Operation::Claim(claim)]);
+        let owner = self.state.session_of("identified").unwrap().1.profile.owner;
+        for levels in 1..=12 {
+            let options =
+                Options { qos: QoS::AtLeastOnce, no_local: false, identifier: Some(levels), ..self.options() };
+            let filter = ("i/".repeat(levels as usize) + "#").into();
+            let subscriptions = vec![Subscription { filter, options, retained: WantRetained::Never }];
+            let publication =
+                Publication { topic: "i/".repeat(12).into(), qos: QoS::AtLeastOnce, once: None, ..self.publication() };
+            let sender = SenderSeq { node: NodeId::new(11), epoch: NodeEpoch::FIRST, number: levels.into(), floor: 0 };
+            let subscribe = Operation::Subscribe { client: "identified".into(), owner, subscriptions };
+            self.apply(vec![subscribe, Operation::Enqueue(Enqueue { sender, publication })]);
+        }
+        assert!(self.state.session_of("identified").unwrap().1.inbox.has_missed());
     }
 
     /// Returns a node with its present epoch, and sometimes with the one before. Epochs also begin without a `NodeDown`.

@@ -3,7 +3,7 @@
 //! Reference counts are in memory only and are recounted from the slots at start. A body without references has no
 //! row. Most bodies of a backlog have one reference and are not cached, and such a body takes no memory here.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use crate::rows::{self, Rows};
 /// Bytes of message bodies that are cached in memory besides their rows.
 const CACHE: usize = 16 << 20;
 /// Bytes that a body takes in the cache, besides its topic and its data.
-const OVERHEAD: usize = 96;
+const OVERHEAD: usize = 160;
 
 /// Value of a row `b`: a message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,8 +70,10 @@ pub struct Expired;
 /// Reference counts and the cache of all stored bodies.
 #[derive(Debug, Default)]
 pub(super) struct Bodies {
-    /// Bodies that are cached or have had several references, by id. Any other body has one reference and the size of that slot.
+    /// Bodies that have had several references, by id. Any other body has one reference and the size of that slot.
     held: HashMap<u64, Held>,
+    /// The newest bodies that are awaited, by id.
+    cache: BTreeMap<u64, Body>,
     /// Number of all bodies.
     len: usize,
     /// Bytes of the cached bodies, at most [`CACHE`].
@@ -87,8 +89,6 @@ struct Held {
     references: u32,
     /// Estimated bytes of the body.
     size: u32,
-    /// `None` if it is not cached. Boxed, since most of a backlog is not.
-    body: Option<Box<Body>>,
 }
 
 /// The slots that were added for a new body.
@@ -106,12 +106,20 @@ impl Bodies {
     /// Stores a body. Only one that is awaited is cached, so that backlogs leave the cache to clients that are connected.
     pub(super) fn insert(&mut self, id: u64, body: Body, references: &References, rows: &mut dyn Rows) {
         rows.add(rows::key(b'b', &[id]), rows::encode(&body));
-        let body = (references.is_awaited && self.cached + body.size() <= CACHE).then(|| Box::new(body));
-        self.cached += body.as_ref().map_or(0, |body| body.size());
         self.len += 1;
         self.bytes += u64::from(references.size);
-        if body.is_some() || references.count > 1 {
-            self.held.insert(id, Held { references: references.count, size: references.size, body });
+        if references.count > 1 {
+            self.held.insert(id, Held { references: references.count, size: references.size });
+        }
+        if references.is_awaited && body.size() <= CACHE {
+            self.cached += body.size();
+            self.cache.insert(id, body);
+        }
+        // A queue that is not drained would otherwise keep the cache for as long as it lasts.
+        while self.cached > CACHE
+            && let Some((_, oldest)) = self.cache.pop_first()
+        {
+            self.cached -= oldest.size();
         }
     }
 
@@ -120,7 +128,7 @@ impl Bodies {
         let held = self.held.entry(id).or_insert_with(|| {
             self.len += 1;
             self.bytes += u64::from(size);
-            Held { references: 0, size, body: None }
+            Held { references: 0, size }
         });
         held.references += 1;
     }
@@ -147,9 +155,9 @@ impl Bodies {
             held.references -= 1;
             return;
         }
-        let held = self.held.remove(&slot.body).unwrap_or(Held { references: 1, size: slot.size, body: None });
+        let held = self.held.remove(&slot.body).unwrap_or(Held { references: 1, size: slot.size });
         self.held.shrink_if_sparse();
-        self.cached -= held.body.map_or(0, |body| body.size());
+        self.cached -= self.cache.remove(&slot.body).map_or(0, |body| body.size());
         self.len -= 1;
         self.bytes -= u64::from(held.size);
         rows.delete(rows::key(b'b', &[slot.body]));
@@ -157,7 +165,7 @@ impl Bodies {
 
     /// Returns the body if it is cached.
     pub(super) fn cached(&self, id: u64) -> Option<&Body> {
-        self.held.get(&id)?.body.as_deref()
+        self.cache.get(&id)
     }
 
     /// Returns the bytes of memory that are allocated.

@@ -161,7 +161,7 @@ impl ShardState {
         let body = self.header.last_body + 1;
         let mut references = References::default();
         for (id, matched) in matches {
-            let has_memory = self.has_room_for_slot(id, is_retained);
+            let has_memory = self.has_room_for_slot(id, matched.identifiers.len(), is_retained);
             let Some((inbox, limits)) = self.inbox_mut(id) else { continue };
             let size = message.queued_bytes() + (identifier_bytes * matched.identifiers.len()) as u64;
             if !has_memory || !inbox.has_room(limits, size) {

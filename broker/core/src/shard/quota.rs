@@ -16,6 +16,13 @@ use crate::topic::Filter;
 /// Format level from which a shard bounds the patterns of its filters, the members of its shares, the notes about retained messages,
 /// and the packet ids of unreleased QoS 2 publishes.
 pub const BOUNDED_FILTERS: u32 = 7;
+/// Format level from which a share is charged [`SHARE_BYTES`], and only small slots are [`GUARANTEED`].
+pub const CHARGED_SHARES: u32 = 12;
+/// Bytes of memory that a share is charged besides its text: for itself, the first node of the tree of its members, the first chunk of
+/// its inbox, and its state at the leader.
+const SHARE_BYTES: u64 = 1536;
+/// Most subscription identifiers of a slot that is [`GUARANTEED`]. One message can match thousands of filters of a session.
+const GUARANTEED_IDENTIFIERS: usize = 8;
 /// Bytes of memory that the packet id of an unreleased QoS 2 publish is charged.
 const UNRELEASED_BYTES: u64 = 32;
 /// Bytes of memory that a slot is charged. In a long queue it takes a sixth of that, and alone in its chunk about as much.
@@ -106,7 +113,7 @@ impl ShardState {
 
     /// Returns whether the index has room for another slot of a session or a share. Near the limits, retained messages are read
     /// only as fast as their client takes them, so they never count as a backlog.
-    pub(super) fn has_room_for_slot(&self, id: SessionId, is_retained: bool) -> bool {
+    pub(super) fn has_room_for_slot(&self, id: SessionId, identifiers: usize, is_retained: bool) -> bool {
         let (Some(limits), bytes) = (self.queue_limits, self.index_bytes()) else { return true };
         if bytes < limits.backlogs {
             return true;
@@ -115,12 +122,20 @@ impl ShardState {
             Some(session) => session.profile.holder.map(|_| session.inbox.len()),
             None => self.shares.get(&id).map(|share| share.inbox.len()),
         };
-        queued.is_some_and(|queued| queued < GUARANTEED || (bytes < limits.all && (is_retained || queued < BACKLOG)))
+        let is_small = identifiers <= GUARANTEED_IDENTIFIERS || self.format_level < CHARGED_SHARES;
+        queued.is_some_and(|queued| {
+            (queued < GUARANTEED && is_small) || (bytes < limits.all && (is_retained || queued < BACKLOG))
+        })
     }
 
     /// Returns the bytes that subscriptions, shares and their routes are charged.
     pub fn subscription_bytes(&self) -> u64 {
-        self.subscription_bytes + if self.has_bounded_filters() { self.member_bytes } else { 0 }
+        let members = if self.has_bounded_filters() { self.member_bytes } else { 0 };
+        self.subscription_bytes + members + self.fixed_share_bytes() * self.shares.len() as u64
+    }
+
+    fn fixed_share_bytes(&self) -> u64 {
+        if self.format_level >= CHARGED_SHARES { SHARE_BYTES } else { 0 }
     }
 
     /// Returns the limit of [`subscription_bytes`](Self::subscription_bytes); `None` before a leader has set one.
@@ -135,9 +150,14 @@ impl ShardState {
         Outcome::Done
     }
 
-    /// Returns whether one more subscription or share with this text fits. Its filter is assumed to be new.
+    /// Returns whether one more subscription with this text fits. Its filter is assumed to be new.
     pub(super) fn has_room_for_filter(&self, text: &str) -> bool {
         self.has_room_for(subscription_bytes(text) + route_bytes(text))
+    }
+
+    /// Returns whether one more share with this text fits. Its filter is assumed to be new.
+    pub(super) fn has_room_for_share(&self, text: &str) -> bool {
+        self.has_room_for(subscription_bytes(text) + route_bytes(text) + self.fixed_share_bytes())
     }
 
     /// Returns whether a share may get this client as a new member.

@@ -90,7 +90,7 @@ impl ShardState {
         let id = match self.share_ids.get(&text) {
             Some(id) if self.is_member(*id, &client) || self.has_room_for_member(&client) => *id,
             Some(_) => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
-            None if !self.has_room_for_filter(&text) => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
+            None if !self.has_room_for_share(&text) => return Outcome::Subscribed(vec![Subscribed::LimitReached]),
             None => match Share::new(Common { text, limits, joined: 0 }) {
                 Some(share) if self.has_room_for_pattern(&share.filter) => self.add_share(share),
                 _ => return Outcome::Subscribed(vec![Subscribed::LimitReached]),

@@ -25,7 +25,7 @@ pub(crate) struct FormatLevel(Arc<AtomicU32>);
 
 impl FormatLevel {
     /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-    pub(crate) const OWN: u32 = covey_core::shard::SWEPT_MEMBERS;
+    pub(crate) const OWN: u32 = covey_core::shard::CHARGED_SHARES;
     /// Retained writes have exactly-once keys.
     pub(crate) const RETAINED_KEYS: u32 = 1;
     /// Shards apply `Operation::DropExpired`.

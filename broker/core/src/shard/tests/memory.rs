@@ -228,3 +228,56 @@ fn unreleased_packet_ids_are_bounded_for_the_whole_shard_and_each_session_has_so
     shard.apply(Operation::End(End { client: "a".into(), owner, expiry: Some(0), drop_will: true }));
     assert_eq!(fill(&mut shard, "b", 3), 100);
 }
+
+#[test]
+fn a_message_with_many_subscription_identifiers_is_not_guaranteed_beyond_the_limits() {
+    for (level, identifiers, expected) in [(CHARGED_SHARES, 8, 16), (CHARGED_SHARES, 9, 0), (SWEPT_MEMBERS, 9, 16)] {
+        let mut shard = Shard::default();
+        shard.apply(Operation::Upgrade { level });
+        shard.apply(Operation::LimitQueues(QueueLimits { backlogs: 0, all: 0 }));
+        let Operation::Claim(claim) = claim("c", 60, 1) else { unreachable!() };
+        let limits = Limits { messages: 100, bytes: 1 << 20, subscriptions: 100 };
+        let Outcome::Claimed(claimed) = shard.apply(Operation::Claim(Claim { limits, ..claim })) else {
+            unreachable!()
+        };
+        let subscription = |levels: u32| {
+            let options = Options {
+                qos: QoS::AtLeastOnce,
+                no_local: false,
+                retain_as_published: false,
+                identifier: Some(levels),
+            };
+            Subscription { filter: ("a/".repeat(levels as usize) + "#").into(), options, retained: WantRetained::Never }
+        };
+        let subscriptions = (1..=identifiers).map(subscription).collect();
+        shard.apply(Operation::Subscribe { client: "c".into(), owner: claimed.owner, subscriptions });
+        assert_eq!(flood(&mut shard, &"a/".repeat(10)), expected, "{identifiers} at level {level}");
+    }
+}
+
+#[test]
+fn a_share_is_charged_for_the_memory_that_it_takes_besides_its_text() {
+    // The trees of the shares and of the members have nodes of eleven entries, and the former are half full.
+    let least = 2 * size_of::<Share>() + 11 * size_of::<(Box<str>, Member)>();
+    for (level, is_charged) in [(SWEPT_MEMBERS, false), (CHARGED_SHARES, true)] {
+        let mut shard = with_limit(level);
+        let Operation::Join(join) = share::join("c", 1, QoS::AtLeastOnce, false) else { unreachable!() };
+        for name in 0..10_000 {
+            shard.apply(Operation::Join(Join { share: format!("$share/{name}/a").into(), ..join.clone() }));
+        }
+        let (taken, limit) = (least * shard.state.shares.len(), shard.state.subscription_limit().unwrap());
+        assert_eq!(taken as u64 <= limit, is_charged, "{taken} bytes at level {level}");
+    }
+}
+
+#[test]
+fn a_queue_that_is_not_drained_leaves_the_cache_to_new_messages() {
+    let mut shard = Shard::default();
+    connect(&mut shard, "stuck");
+    for number in 1..=20 {
+        let publication = publication("stuck", "x".repeat(1 << 20));
+        shard.apply(Operation::Enqueue(Enqueue { sender: sender(9, number), publication }));
+    }
+    let cached: Vec<u64> = (1..=20).filter(|body| shard.state.cached_body(*body).is_some()).collect();
+    assert_eq!(cached, (6..=20).collect::<Vec<_>>());
+}

@@ -131,7 +131,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Makes sure that a body is in memory after the load. Returns whether that takes another read.
+    /// Adds a body unless it is in the cache. Returns whether that takes another read.
     pub(super) fn add(&mut self, slot: &Slot, state: &ShardState) -> bool {
         state.cached_body(slot.body).is_none() && self.bodies.insert(slot.body)
     }

@@ -20,6 +20,9 @@ use crate::state::ShardReplica;
 /// Bytes up to which a will is admitted although larger ones have filled their half of the limit.
 const SMALL_WILL_BYTES: u64 = 1024 + Will::FIXED_BYTES;
 
+/// Most bytes of the exactly-once keys of wills in one shard, and of those of QoS 2 publishers: about 50,000 each.
+const MAX_KEY_BYTES: u64 = 16 << 20;
+
 /// Memory of a node for the state of its shards.
 #[derive(Debug)]
 pub(crate) struct Memory {
@@ -46,6 +49,14 @@ impl Memory {
     /// Returns the bytes of the durable sessions of one shard from which new ones are refused.
     fn session_limit(&self) -> u64 {
         2 * self.budget / self.shards()
+    }
+
+    /// Returns the most bytes of each kind of exactly-once keys in a shard that has `own` bytes of them. A forgotten key can double a
+    /// message, so a shard is held to its equal part only while all shards together exceed the budget. Locks each shard in turn.
+    pub(super) fn key_limit(&self, own: u64) -> u64 {
+        let part = self.budget / self.shards();
+        let total = || self.replicas.iter().map(|replica| replica.state.lock().key_bytes()).sum::<u64>();
+        if own > part && total() > self.budget { part.min(MAX_KEY_BYTES) } else { MAX_KEY_BYTES }
     }
 
     /// Returns the most bytes of the wills of one shard.

@@ -7,15 +7,15 @@ use tracing::warn;
 
 use super::batch::{Batch, Waiter};
 use super::loads::Consumer;
+use super::memory::Memory;
 use super::{Leader, LinkState, Term};
 use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
+use crate::state::ShardReplica;
 
 /// If the oldest entry has no result within this time and that for its bytes, the leader drops its state and closes all links, so that nodes resend.
 /// Resends are deduplicated.
 const ENTRY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most bytes of the exactly-once keys of wills, and of those of QoS 2 publishers: about 50,000 each.
-const MAX_KEY_BYTES: u64 = 16 << 20;
 /// Milliseconds after which an idle shard commits its time while a will is delayed.
 const WILL_TIME_STEP: u64 = 2_000;
 /// The same while only sessions or messages can expire.
@@ -77,9 +77,11 @@ fn is_time_due(state: &ShardState, now: u64) -> bool {
     idle >= WILL_TIME_STEP && state.has_delayed_will()
 }
 
-/// Returns the operation that brings the exactly-once keys back to [`MAX_KEY_BYTES`]; `None` if they are within it.
-fn bound_keys(state: &ShardState) -> Option<Operation> {
-    (state.key_bytes() > MAX_KEY_BYTES).then_some(Operation::ForgetKeys { keep_bytes: MAX_KEY_BYTES })
+/// Returns the operation that brings the exactly-once keys back to their limit; `None` if they are within it.
+fn bound_keys(replica: &ShardReplica, memory: &Memory) -> Option<Operation> {
+    let own = replica.state.lock().key_bytes();
+    let keep_bytes = memory.key_limit(own);
+    (own > keep_bytes).then_some(Operation::ForgetKeys { keep_bytes })
 }
 
 impl Leader {
@@ -88,13 +90,13 @@ impl Leader {
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
         term.limits.held = self.held_shards();
-        let state = self.replica.state.lock();
-        push_slice(&mut term.batch, term.due_sessions.begin(&state, now));
         if self.format_level.is_at_least(FormatLevel::FORGET_KEYS)
-            && let Some(forget) = bound_keys(&state)
+            && let Some(forget) = bound_keys(&self.replica, &self.memory)
         {
             term.batch.push(forget, Waiter::None);
         }
+        let state = self.replica.state.lock();
+        push_slice(&mut term.batch, term.due_sessions.begin(&state, now));
         if self.format_level.is_at_least(FormatLevel::DROP_EXPIRED) {
             term.loads.start(Consumer::Expiry, &self.bodies, || {
                 let (expired, load) = term.expiry.search(&state, term.deliveries.sent(), now);
@@ -236,18 +238,23 @@ mod tests {
     }
 
     #[test]
-    fn the_rows_of_keys_that_are_never_used_again_stay_below_16_mib() {
-        let (mut state, mut rows) = (ShardState::default(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
-        for number in 1..=20 {
-            let key = format!("q:{}:{number}", "c".repeat(1 << 20)).into();
-            let once = Some(Once { key, number: 1, floor: 0 });
-            let publication = Publication { once, ..message::of_broker(message::text("a"), "1".into()) };
-            let sender = SenderSeq { node: NodeId::new(1), epoch: NodeEpoch::FIRST, number, floor: 0 };
-            let operations = vec![Operation::Enqueue(Enqueue { sender, publication })];
-            state.apply(Entry { time: 0, operations }, &mut rows);
-            let operations = bound_keys(&state).into_iter().collect();
-            state.apply(Entry { time: 0, operations }, &mut rows);
+    fn the_rows_of_keys_that_are_never_used_again_stay_below_16_mib_and_the_budget_of_all_shards() {
+        for (budget, expected) in [(128 << 20, 15), (8 << 20, 7)] {
+            let replicas: Vec<_> = (0..32).map(|_| ShardReplica::new().0).collect();
+            let (replica, memory) = (replicas[0].clone(), Memory::new(budget, replicas));
+            let mut rows = BTreeMap::<Vec<u8>, Vec<u8>>::new();
+            let counts = (1..=20).map(|number| {
+                let key = format!("q:{}:{number}", "c".repeat(1 << 20)).into();
+                let once = Some(Once { key, number: 1, floor: 0 });
+                let publication = Publication { once, ..message::of_broker(message::text("a"), "1".into()) };
+                let sender = SenderSeq { node: NodeId::new(1), epoch: NodeEpoch::FIRST, number, floor: 0 };
+                let operations = vec![Operation::Enqueue(Enqueue { sender, publication })];
+                replica.state.lock().apply(Entry { time: 0, operations }, &mut rows);
+                let operations = bound_keys(&replica, &memory).into_iter().collect();
+                replica.state.lock().apply(Entry { time: 0, operations }, &mut rows);
+                rows.keys().filter(|key| key.starts_with(b"oq:")).count()
+            });
+            assert_eq!(counts.max(), Some(expected));
         }
-        assert_eq!(rows.keys().filter(|key| key.starts_with(b"oq:")).count(), 15);
     }
 }
