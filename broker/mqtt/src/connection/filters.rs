@@ -11,16 +11,16 @@ const BYTES_MAX: usize = 1 << 20;
 /// Shared subscriptions of a connection. Each has a message or more on its way to the client, so they are fewer than the
 /// others.
 const SHARED_MAX: usize = 64;
-/// Bytes of memory that a filter takes here besides its text.
-const FILTER_BYTES: usize = 96;
 
 /// The state of a recorded filter.
 #[derive(Debug)]
 struct Requested {
     /// QoS that was requested on this connection; QoS 0 for a filter of a resumed session.
     qos: QoS,
-    /// True if the session refused the last SUBSCRIBE for this filter.
-    is_refused: bool,
+    /// Number of the request that has recorded it. Earlier ones were followed by its removal.
+    first: u64,
+    /// Number of the last request for it; `None` once the session has granted one.
+    request: Option<u64>,
 }
 
 /// The filters of a connection.
@@ -31,24 +31,32 @@ pub(super) struct Filters {
     shared: usize,
     /// Bytes of the filters.
     bytes: usize,
-    /// Bytes of memory of those that are refused.
-    refused_bytes: usize,
+    /// Number of the last request.
+    requests: u64,
 }
 
 impl Filters {
-    /// Notes the answer of the session. A refused filter stays recorded, and no limit of subscriptions counts it.
-    pub(super) fn note_answer(&mut self, filter: &MqttStr, is_refused: bool) {
-        let Some(requested) = self.requested.get_mut(filter.as_str()) else { return };
-        match (std::mem::replace(&mut requested.is_refused, is_refused), is_refused) {
-            (false, true) => self.refused_bytes += FILTER_BYTES + filter.len(),
-            (true, false) => self.refused_bytes -= FILTER_BYTES + filter.len(),
-            _ => {}
+    /// Returns the filters of a session that is resumed.
+    pub(super) fn resumed(subscribed: Vec<MqttStr>) -> Self {
+        let mut filters = Self::default();
+        for filter in subscribed {
+            let request = filters.request(filter.clone(), QoS::AtMostOnce);
+            filters.note_answer(&filter, request, false);
         }
+        filters
     }
 
-    /// Returns the bytes of memory that refused filters take.
-    pub(super) fn refused_bytes(&self) -> usize {
-        self.refused_bytes
+    /// Notes the answer of the session; answers come in the order of their requests. A refused filter is forgotten, unless the session
+    /// has it from before or a later request may add it.
+    pub(super) fn note_answer(&mut self, filter: &MqttStr, request: u64, is_refused: bool) {
+        let Some(requested) = self.requested.get_mut(filter.as_str()).filter(|known| known.first <= request) else {
+            return;
+        };
+        if !is_refused {
+            requested.request = None;
+        } else if requested.request == Some(request) {
+            self.remove(filter);
+        }
     }
 
     /// Returns whether the filter is known, or may be added to at most `count` filters.
@@ -59,22 +67,29 @@ impl Filters {
         fits || self.requested.contains_key(filter.as_str())
     }
 
-    pub(super) fn insert(&mut self, filter: MqttStr, qos: QoS) {
+    /// Records a filter before the session gets it. Returns the number of this request.
+    pub(super) fn request(&mut self, filter: MqttStr, qos: QoS) -> u64 {
+        self.requests += 1;
         match self.requested.entry(filter) {
-            Entry::Occupied(known) => known.into_mut().qos = qos,
+            Entry::Occupied(known) => {
+                let known = known.into_mut();
+                (known.qos, known.request) = (qos, known.request.and(Some(self.requests)));
+            }
             Entry::Vacant(new) => {
                 self.bytes += new.key().len();
                 self.shared += usize::from(is_shared(new.key()));
-                new.insert(Requested { qos, is_refused: false });
+                new.insert(Requested { qos, first: self.requests, request: Some(self.requests) });
             }
         }
+        self.requests
     }
 
     pub(super) fn remove(&mut self, filter: &MqttStr) {
-        if let Some(requested) = self.requested.remove(filter.as_str()) {
+        if self.requested.remove(filter.as_str()).is_some() {
             self.bytes -= filter.len();
             self.shared -= usize::from(is_shared(filter));
-            self.refused_bytes -= if requested.is_refused { FILTER_BYTES + filter.len() } else { 0 };
+            // No limit counts the room that is left.
+            self.requested.shrink_to(4 * self.requested.len());
         }
     }
 
@@ -97,7 +112,7 @@ mod tests {
         let share = |number| MqttStr::try_from(format!("$share/g/{number}")).unwrap();
         for number in 0..SHARED_MAX {
             assert!(filters.has_room_for(&share(number), 1000));
-            filters.insert(share(number), QoS::AtLeastOnce);
+            filters.request(share(number), QoS::AtLeastOnce);
         }
         assert!(!filters.has_room_for(&share(SHARED_MAX), 1000) && filters.has_room_for(&share(0), 1000));
         assert!(filters.has_room_for(&text(1, "a"), 1000));
@@ -108,18 +123,19 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_counts_as_refused_once_and_until_it_is_granted_or_removed() {
-        let (mut filters, texts) = (Filters::default(), ["a", "b", "c"].map(|last| text(4, last)));
-        for filter in texts.iter().chain(&texts) {
-            filters.insert(filter.clone(), QoS::AtMostOnce);
-            filters.note_answer(filter, true);
+    fn a_refused_filter_is_forgotten_unless_the_session_has_it_or_may_get_it() {
+        let [resumed, new, again] = ["a", "b", "c"].map(|last| text(4, last));
+        let mut filters = Filters::resumed(vec![resumed.clone()]);
+        let requests =
+            [&resumed, &new, &again].map(|filter| (filter, filters.request(filter.clone(), QoS::AtMostOnce)));
+        filters.remove(&again);
+        let last = filters.request(again.clone(), QoS::AtMostOnce);
+        for (filter, request) in requests {
+            filters.note_answer(filter, request, *filter != again);
         }
-        assert_eq!(filters.refused_bytes(), 3 * (FILTER_BYTES + 4));
-        filters.note_answer(&texts[0], false);
-        filters.remove(&texts[1]);
-        filters.note_answer(&texts[1], true);
-        filters.remove(&texts[2]);
-        assert_eq!(filters.refused_bytes(), 0);
+        assert!(filters.requested.len() == 2 && !filters.requested.contains_key(&new));
+        filters.note_answer(&again, last, true);
+        assert_eq!(filters.to_vec(), [(resumed, QoS::AtMostOnce)]);
     }
 
     #[test]
@@ -127,16 +143,16 @@ mod tests {
         let mut filters = Filters::default();
         for last in ["a", "b"] {
             assert!(filters.has_room_for(&text(8, last), 2));
-            filters.insert(text(8, last), QoS::AtMostOnce);
+            filters.request(text(8, last), QoS::AtMostOnce);
         }
         assert!(!filters.has_room_for(&text(8, "c"), 2) && filters.has_room_for(&text(8, "a"), 2));
-        filters.insert(text(8, "c"), QoS::AtMostOnce);
+        filters.request(text(8, "c"), QoS::AtMostOnce);
         for number in 0..15 {
-            filters.insert(text(65_535, &number.to_string()), QoS::AtMostOnce);
+            filters.request(text(65_535, &number.to_string()), QoS::AtMostOnce);
         }
         assert!(filters.has_room_for(&text(60_000, "d"), 1000) && !filters.has_room_for(&text(65_535, "d"), 1000));
         filters.remove(&text(65_535, "7"));
-        filters.insert(text(65_535, "6"), QoS::AtLeastOnce);
+        filters.request(text(65_535, "6"), QoS::AtLeastOnce);
         assert!(filters.to_vec().contains(&(text(65_535, "6"), QoS::AtLeastOnce)));
         assert_eq!(filters.bytes, 3 * 8 + 14 * 65_535);
     }

@@ -18,6 +18,10 @@ use crate::session::{Close, REQUESTED_FILTER_BYTES, Sessions};
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Looks in a row at which a connection may be behind while the budget is exceeded.
 const PATIENCE: u8 = 2;
+/// Times in the life of a connection that its [`PATIENCE`] begins again, because its client has read [`ALLOWANCE`] meanwhile: 9 s in
+/// all. A durable session gets the same messages at its next connection, so one that is closed before it acknowledges never drains. It
+/// ends before [`PACKET_PATIENCE`], so that slow readers leave before publishers that wait for their room.
+const GRACE: u8 = 5;
 /// Looks in a row at which a large packet may wait for its room. The beginnings of many such packets can fill the budget, and
 /// then none gets room until some have left.
 const PACKET_PATIENCE: u8 = 20;
@@ -28,7 +32,7 @@ pub(super) struct Memory {
     backlog: Backlog,
     /// For its buffers and its unanswered packets.
     charge: Charge,
-    /// For its topic aliases and its refused filters.
+    /// For its topic aliases.
     records: Records,
     /// Time of the next look; `None` if there is no reason for one.
     next_look: Option<Instant>,
@@ -36,12 +40,39 @@ pub(super) struct Memory {
     looks_behind: u8,
     /// Looks since a large packet has waited for its room.
     looks_without_room: u8,
+    /// Part of [`GRACE`] that is left.
+    grace: u8,
+    /// Bytes that the client has read since the first of `looks_behind`.
+    sent: u32,
 }
 
 impl Memory {
     pub(super) fn new(backlog: Backlog) -> Self {
         let (charge, records) = (backlog.node().charge(0), backlog.records());
-        Self { charge, records, backlog, next_look: None, looks_behind: 0, looks_without_room: 0 }
+        Self {
+            charge,
+            records,
+            backlog,
+            next_look: None,
+            looks_behind: 0,
+            looks_without_room: 0,
+            grace: GRACE,
+            sent: 0,
+        }
+    }
+
+    pub(super) fn note_sent(&mut self, bytes: usize) {
+        self.sent = self.sent.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+    }
+
+    /// Lets the patience begin again if it is over and the client reads.
+    fn grant_grace(&mut self) {
+        if self.looks_behind > PATIENCE && self.sent as usize >= ALLOWANCE && self.grace > 0 {
+            (self.looks_behind, self.grace) = (0, self.grace - 1);
+        } else if self.looks_behind == 1 {
+            // The socket has taken some bytes whether or not the client reads.
+            self.sent = 0;
+        }
     }
 
     pub(super) fn next_look(&self) -> Option<Instant> {
@@ -78,7 +109,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// # Errors
     /// Ends a connection that is behind while the budget is exhausted.
     pub(super) fn charge_memory(&mut self) -> Result<(), Ending> {
-        self.memory.records.set(self.aliases.bytes() + self.filters.refused_bytes());
+        self.memory.records.set(self.aliases.bytes());
         let is_behind = self.is_behind();
         let node = self.memory.backlog.node();
         // A paused client is not behind, so it would keep the room for as long as its rates make it wait.
@@ -114,6 +145,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let is_exceeded = self.memory.backlog.node().is_exceeded();
         let count = |looks: u8, counts: bool| if counts && is_exceeded { looks + 1 } else { 0 };
         self.memory.looks_behind = count(self.memory.looks_behind, self.is_behind());
+        self.memory.grant_grace();
         self.memory.looks_without_room = count(self.memory.looks_without_room, self.input.needs_room());
         if self.memory.looks_behind > PATIENCE || self.memory.looks_without_room > PACKET_PATIENCE {
             return Err(Close::MemoryLimit.into());

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_codec::packet::{Connect, Disconnect};
-use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
+use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, ReasonCode};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -185,8 +185,7 @@ enum Wake {
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn new(parts: Parts<N, G>, input: Input, output: Output, context: Arc<Context<N, G>>) -> Box<Self> {
-        let mut filters = Filters::default();
-        parts.filters.into_iter().for_each(|filter| filters.insert(filter, QoS::AtMostOnce));
+        let filters = Filters::resumed(parts.filters);
         Box::new(Self {
             aliases: Aliases::new(context.limits.topic_alias_maximum),
             sent_aliases: SentAliases::new(parts.accepts.topic_alias_maximum),
@@ -357,7 +356,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         offer(io, &mut self.output).await?;
         match self.output.take_sent() {
             0 => {}
-            sent => self.context.observer.bytes_sent(sent),
+            sent => {
+                self.memory.note_sent(sent);
+                self.context.observer.bytes_sent(sent);
+            }
         }
         self.watch_held_publishes();
         self.charge_memory()?;

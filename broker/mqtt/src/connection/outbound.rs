@@ -86,8 +86,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 return self.push_explained(packet, Some(denied));
             }
             Reply::SubAck { packet_id, reasons, denied, answers } => {
-                for (filter, code) in answers {
-                    self.filters.note_answer(&filter, code.is_error());
+                for ((filter, request), code) in answers {
+                    self.filters.note_answer(&filter, request, code.is_error());
                 }
                 self.log_filters_beyond_limits(&reasons);
                 self.packet_ids.free(packet_id);

@@ -27,8 +27,8 @@ pub(super) enum Reply {
         reasons: Vec<ReasonCode>,
         /// Reason of the first filter that the rules deny.
         denied: Option<Denied>,
-        /// The filters that reached the session, each with its answer.
-        answers: Vec<(MqttStr, ReasonCode)>,
+        /// The filters that reached the session, each with the number of its request and its answer.
+        answers: Vec<((MqttStr, u64), ReasonCode)>,
     },
     /// PUBACK or PUBREC for a PUBLISH that the rules deny.
     Denied(PacketId, QoS, Denied),

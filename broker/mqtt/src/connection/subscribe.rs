@@ -36,8 +36,9 @@ pub(super) struct Request {
     refused: Vec<Option<ReasonCode>>,
     /// The other filters that were checked, as far as the session does not have them yet.
     admitted: Vec<Subscription>,
-    /// The filters that the session has, and its answers.
-    passed: Vec<MqttStr>,
+    /// All admitted filters, each with the number of its request.
+    passed: Vec<(MqttStr, u64)>,
+    /// The answers of the session.
     parts: Parts,
     /// The first denial by the rules.
     why: Option<Denied>,
@@ -86,7 +87,12 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             };
             request.refused.push(refusal);
             if refusal.is_none() {
-                request.admitted.push(self.remember(wanted, identifier));
+                // Recorded at once, so that it is checked again if the rules change before the answer.
+                let admitted = to_session(wanted, identifier);
+                request
+                    .passed
+                    .push((admitted.filter.clone(), self.filters.request(admitted.filter.clone(), admitted.qos)));
+                request.admitted.push(admitted);
             }
             if request.admitted.len() == FILTERS_PER_CALL {
                 self.pass_on(&mut request);
@@ -118,7 +124,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Gives the admitted filters to the session.
     fn pass_on(&mut self, request: &mut Request) {
         if !request.admitted.is_empty() {
-            request.passed.extend(request.admitted.iter().map(|admitted| admitted.filter.clone()));
             request.parts.push_back(self.session.subscribe(std::mem::take(&mut request.admitted)).boxed());
         }
     }
@@ -153,22 +158,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             return Ok(Some(ReasonCode::QuotaExceeded));
         }
         Ok(None)
-    }
-
-    /// Records the filter, so that it is checked again when the rules change. The filter stays recorded if the session
-    /// refuses it: removing a subscription that does not exist is harmless.
-    fn remember(&mut self, wanted: &Wanted, identifier: Option<u32>) -> Subscription {
-        let filter = wanted.filter.detached();
-        let options = wanted.options;
-        self.filters.insert(filter.clone(), options.qos);
-        Subscription {
-            filter,
-            qos: options.qos,
-            no_local: options.no_local,
-            retain_as_published: options.retain_as_published,
-            retain_handling: options.retain_handling as u8,
-            identifier,
-        }
     }
 
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe, size: usize) -> Result<(), Ending> {
@@ -207,6 +196,18 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             size,
             parts.concat().map(move |reasons| Reply::UnsubAck(packet_id, reasons)),
         );
+    }
+}
+
+fn to_session(wanted: &Wanted, identifier: Option<u32>) -> Subscription {
+    let options = wanted.options;
+    Subscription {
+        filter: wanted.filter.detached(),
+        qos: options.qos,
+        no_local: options.no_local,
+        retain_as_published: options.retain_as_published,
+        retain_handling: options.retain_handling as u8,
+        identifier,
     }
 }
 

@@ -137,6 +137,25 @@ async fn a_client_that_is_behind_is_closed_soon_above_the_budget_and_at_once_abo
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_that_reads_its_backlog_has_nine_seconds_above_the_budget() {
+    // The client reads 512 bytes after each pause.
+    for (pause, lasts) in [(10, SECOND * 9), (100, SECOND * 3 / 2)] {
+        let bench = bench();
+        let (_others, began) = (others(&bench, 1), Instant::now());
+        let mut client = behind(&bench).await;
+        let _queued = bench.fake.backlog.admit(LARGE).unwrap();
+        for number in 1..=20 {
+            bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(number), LARGE))).await;
+        }
+        while !bench.counts.has(Count::Closed(Closed::MemoryLimit)) {
+            client.take_some().await;
+            sleep(Duration::from_millis(pause)).await;
+        }
+        assert!((lasts..lasts + 2 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_acknowledges_nothing_is_closed_when_its_queue_has_grown() {
     let bench = bench();
     let (mut client, _others) = (bench.connect(V5).await, others(&bench, 1));
@@ -197,17 +216,17 @@ async fn long_topic_aliases_are_charged_and_short_ones_are_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn filters_that_the_session_has_refused_are_charged() {
+async fn filters_that_the_session_has_refused_take_no_memory_and_no_quota() {
     let bench = bench();
     let mut client = bench.connect(V5).await;
-    let [granted, refused] = ["granted", "no-room"].map(|name| format!("{name}/{}", "x".repeat(60_000)));
-    client.send(subscribe(1, &[(&granted, QoS::AtMostOnce)])).await;
-    client.suback().await;
+    for number in 1..=20 {
+        client.send(subscribe(number, &[(&format!("no-room/{number}/{}", "x".repeat(60_000)), QoS::AtMostOnce)])).await;
+        assert_eq!(client.suback().await.reasons, [ReasonCode::QuotaExceeded]);
+    }
+    client.send(subscribe(21, &[("granted", QoS::AtLeastOnce)])).await;
+    assert_eq!(client.suback().await.reasons, [ReasonCode::GrantedQos1]);
     client.ping().await;
-    assert_eq!(used(&bench), 0, "the limit of subscriptions counts it");
-    client.send(subscribe(2, &[(&refused, QoS::AtMostOnce)])).await;
-    assert_eq!(client.suback().await.reasons, [ReasonCode::QuotaExceeded]);
-    expect_charged(&bench, client, 50_000).await;
+    assert_eq!(used(&bench), 0);
 }
 
 #[tokio::test(start_paused = true)]
