@@ -3,10 +3,11 @@
 //!
 //! Invariant: while it does not answer, logins do not ask it. Only the probe of its source does.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::observer::{Source, SourceResult};
@@ -19,6 +20,8 @@ pub(super) const RETRY: Duration = Duration::from_secs(1);
 pub(super) const PROBE: Duration = Duration::from_secs(10);
 /// Longest wait for the questions before.
 const WAIT: Duration = Duration::from_secs(3);
+/// Pause between a question that has timed out and the one that takes its place.
+const BACK_OFF: Duration = Duration::from_secs(6);
 /// Most questions that wait or run. Clients that wait for them take places of those whose users are elsewhere: a broker always
 /// has 1000 places.
 const WAITING: usize = 500;
@@ -27,7 +30,7 @@ const WAITING: usize = 500;
 pub(super) struct Remote {
     source: Source,
     /// One permit per question that may run.
-    free: Semaphore,
+    free: Arc<Semaphore>,
     /// One permit per question that may run or wait.
     places: Semaphore,
     is_down: AtomicBool,
@@ -37,13 +40,25 @@ pub(super) struct Remote {
 /// Permission to ask.
 pub(super) struct Turn<'a> {
     _place: SemaphorePermit<'a>,
-    _free: SemaphorePermit<'a>,
+    free: OwnedSemaphorePermit,
+}
+
+impl Turn<'_> {
+    /// Ends a turn whose question has timed out. The program may still work on it, so the next question waits for [`BACK_OFF`].
+    /// Otherwise an overloaded one would get questions faster than it answers them, and each would time out.
+    pub(super) fn back_off(self) {
+        let free = self.free;
+        tokio::spawn(async move {
+            sleep(BACK_OFF).await;
+            drop(free);
+        });
+    }
 }
 
 impl Remote {
     /// `at_a_time` is the number of questions that run.
     pub(super) fn new(source: Source, at_a_time: usize, context: SourceContext) -> Self {
-        let (free, places) = (Semaphore::new(at_a_time), Semaphore::new(WAITING));
+        let (free, places) = (Arc::new(Semaphore::new(at_a_time)), Semaphore::new(WAITING));
         Self { source, free, places, is_down: AtomicBool::new(false), context }
     }
 
@@ -65,8 +80,8 @@ impl Remote {
     /// Waits until a probe may ask. `None` if too many questions wait.
     pub(super) async fn probing_turn(&self) -> Option<Turn<'_>> {
         let place = self.places.try_acquire().ok()?;
-        let free = timeout(WAIT, self.free.acquire()).await.ok()?.ok()?;
-        Some(Turn { _place: place, _free: free })
+        let free = timeout(WAIT, self.free.clone().acquire_owned()).await.ok()?.ok()?;
+        Some(Turn { _place: place, free })
     }
 
     /// Waits until `count` questions may run, however many others wait. Logins have that many fewer until the permit is dropped.
@@ -118,8 +133,6 @@ impl Remote {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures::FutureExt as _;
 
     use super::*;

@@ -122,7 +122,7 @@ impl Http {
         let password = std::str::from_utf8(client.password).map_err(|_| Refused::Wrong)?;
         let peerhost = client.peer.to_canonical().to_string();
         let login = Login { username: client.username, password, clientid: client.client_id, peerhost: &peerhost };
-        let _turn = self.remote.turn().await?;
+        let turn = self.remote.turn().await?;
         // Guesses that came at once have all passed the limit before the first of them failed.
         if self.context.passwords.is_limited(client.peer) {
             return Err(Refused::Limited);
@@ -140,6 +140,9 @@ impl Http {
         {
             self.set_down(Some(&error));
             return Err(Refused::Unavailable);
+        }
+        if matches!(error, Error::Timeout) {
+            turn.back_off();
         }
         log_refusal!(client.username, error = error, "failed to look up a user at the HTTP service");
         // A service may refuse a wrong password in this way, such as with status 401. The caller counts only clear refusals.

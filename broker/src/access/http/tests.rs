@@ -260,3 +260,32 @@ async fn a_server_that_answers_200_to_everything_counts_as_down() {
     let access = open_emqx_4(&disk, Router::new().fallback(async || "ok"), "").await;
     assert_eq!(login(&access, "eve", "guess").await.unwrap_err(), Failure::Unavailable);
 }
+
+/// The service answers five logins a second, so half of the requests that run at a time wait too long. It refuses the probe at once.
+#[tokio::test]
+async fn a_service_that_is_overloaded_goes_on_admitting_clients() {
+    let worker = Arc::new(tokio::sync::Mutex::new(()));
+    let overloaded = async move |body: Bytes| {
+        if serde_json::from_slice::<Value>(&body).unwrap()["username"] == "" {
+            return json!({"result": "deny"}).to_string();
+        }
+        // In a task, so that it goes on when the request is given up.
+        let work = async move {
+            let _turn = worker.lock().await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        };
+        tokio::spawn(work).await.unwrap();
+        json!({"result": "allow"}).to_string()
+    };
+    let disk = Disk::new();
+    let http = Some(serve(&disk, Router::new().fallback(overloaded), "").await);
+    let access = disk.open_sources(Authentication { http, ..Authentication::default() }).await;
+    let admit = async |number: u8| {
+        while access.authenticate(Some("ann"), Some(b"secret"), "c", [10, 0, 0, number].into(), &[]).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let admitted = (0..100).map(admit).collect::<stream::FuturesUnordered<_>>();
+    let some = futures::StreamExt::count(futures::StreamExt::take(admitted, 25));
+    assert_eq!(tokio::time::timeout(Duration::from_secs(40), some).await, Ok(25));
+}
