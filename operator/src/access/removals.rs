@@ -20,6 +20,8 @@ const MOST: usize = 10;
 const PART: usize = 5;
 /// Time without a removal after which the next one is counted by itself.
 const PAUSE: Duration = Duration::from_mins(1);
+/// Time after which removals are counted anew without a pause, if most of the users were replaced by new ones.
+const TURNOVER: Duration = Duration::from_mins(10);
 /// Begins the object name of a candidate whose object is gone. No object in Kubernetes has a name with it.
 const GONE: char = '/';
 
@@ -38,10 +40,10 @@ pub(crate) struct Removals {
     together: usize,
     /// Number of their connected clients, since the last approval.
     clients: u64,
-    /// Number of all users before the first of them was removed.
+    /// Number of all users before the first of them was removed, or after the last approval.
     total: usize,
-    /// When the last of them was removed.
-    last: Option<Instant>,
+    /// When the first and the last of them were removed.
+    times: Option<(Instant, Instant)>,
 }
 
 /// A removal that waits for approval.
@@ -88,7 +90,7 @@ impl Removals {
         let removal = (!held.is_empty()).then(|| HeldRemoval::new(&held))?;
         if approved == Some(removal.revision.as_str()) {
             self.held.clear();
-            self.clients = 0;
+            (self.clients, self.total) = (0, present.len());
             return None;
         }
         Some(removal)
@@ -96,12 +98,17 @@ impl Removals {
 
     /// Counts removed users and their clients, together with those before them.
     fn count(&mut self, more: usize, clients: u64, total: usize, now: Instant) {
-        if self.last.is_none_or(|last| now.duration_since(last) >= PAUSE) {
+        // Users that come and go all day leave no pause.
+        let is_turnover = self.held.is_empty() && 2 * self.total.saturating_sub(total) <= self.together;
+        let goes_on =
+            |(first, last): &(Instant, Instant)| now - *last < PAUSE && !(is_turnover && now - *first >= TURNOVER);
+        let first = self.times.filter(goes_on).map(|(first, _)| first);
+        if first.is_none() {
             (self.together, self.clients, self.total) = (0, 0, total);
         }
         self.together += more;
         self.clients += clients;
-        self.last = Some(now);
+        self.times = Some((first.unwrap_or(now), now));
     }
 }
 
@@ -179,7 +186,7 @@ mod tests {
                 self.present.iter().cloned().chain(held_users).map(Arc::unwrap_or_clone).collect();
             let before = self.document.clone();
             self.document = run(Some(&before), 0, &all).document;
-            let is_as_before = |user: &SharedUser| before.user(&user.name) == Some(user);
+            let is_as_before = |user: &SharedUser| before.user(&user.name).is_none_or(|before| before == user);
             assert!(self.document.users.iter().all(is_as_before));
             held
         }
@@ -226,6 +233,20 @@ mod tests {
         let mut cluster = Cluster::new(20);
         let held: Vec<usize> = (0..15).map(|_| cluster.delete(1, None).map_or(0, |held| held.users.len())).collect();
         assert_eq!(held, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn users_that_are_deleted_all_day_are_held_only_if_no_new_ones_come() {
+        for (is_replaced, expected) in [(true, None), (false, Some(40))] {
+            let mut cluster = Cluster::new(200);
+            let first_held = (0..100).find(|number| {
+                let name = format!("new{number}");
+                cluster.present.extend(is_replaced.then(|| Arc::new(candidate(&name, &name, 1))));
+                cluster.now += PAUSE / 2;
+                cluster.delete(1, None).is_some()
+            });
+            assert_eq!(first_held, expected);
+        }
     }
 
     #[test]
