@@ -14,7 +14,7 @@ use covey_types::GroupId;
 use serde::{Deserialize, Serialize};
 
 use super::raft::{SnapshotMeta, decode, encode};
-use super::state_store::{Applied, GroupStore, Row, Tables, View, has_room};
+use super::state_store::{Applied, GroupStore, Row, Tables, View};
 use super::types::StoreError;
 
 const FORMAT: u32 = 1;
@@ -170,7 +170,7 @@ impl Receiver {
 
     fn write(&mut self, applied: Option<&Applied>) -> Result<(), StoreError> {
         // A full volume would end the process, and with it the other groups.
-        if !has_room(&self.tables, std::mem::take(&mut self.bytes) as u64) {
+        if !self.tables.has_room(std::mem::take(&mut self.bytes) as u64) {
             return Err(StoreError::NoRoom);
         }
         let rows = std::mem::take(&mut self.rows);

@@ -131,6 +131,9 @@ pub enum StoreError {
     /// The volume lacks the room for the rest of a snapshot.
     #[error("the volume has no room for the snapshot; enlarge it")]
     NoRoom,
+    /// A compaction was aborted before it filled the volume. The tables are unchanged.
+    #[error("the volume has no room to compact the state store; enlarge it")]
+    NoRoomToCompact,
     /// Stored bytes could not be decoded.
     #[error("failed to decode a row or an entry: {0}")]
     Decode(Box<dyn std::error::Error + Send + Sync>),

@@ -15,6 +15,7 @@
 //! has either the old state or the new one.
 
 mod compaction;
+mod room;
 mod stored_row;
 mod tables;
 #[cfg(test)]
@@ -37,8 +38,8 @@ use super::raft::{LogId, StoredMembership};
 use super::rows::{Changes, Rows};
 use super::types::StoreError;
 use compaction::Compaction;
+use room::Room;
 
-pub(super) use compaction::has_room;
 pub(super) use tables::{Row, Tables, View};
 
 /// Name of the store in the data directory.
@@ -62,6 +63,7 @@ pub(super) struct Applied {
 pub(super) struct StateStore {
     dir: PathBuf,
     cache: Arc<Cache>,
+    room: Room,
     /// Bytes of applied entries from which a checkpoint is due.
     checkpoint_bytes: u64,
     /// Dropped with the last clone, when no table is in use any more.
@@ -78,7 +80,8 @@ impl StateStore {
         remove_abandoned_snapshots(data)?;
         let dir = data.join(DIR);
         fs::create_dir_all(&dir).and_then(|()| sync_dir(data)).map_err(StoreError::file("create", &dir))?;
-        Ok(Self { dir, cache: Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)), checkpoint_bytes, _alive: alive })
+        let (cache, room) = (Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)), Room::of(&dir));
+        Ok(Self { dir, cache, room, checkpoint_bytes, _alive: alive })
     }
 
     /// Opens the state of a group.

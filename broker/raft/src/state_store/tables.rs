@@ -3,7 +3,8 @@
 //! Each write adds sorted tables and is durable when it returns, wholly or not at all. Tables never change, so a reader keeps the
 //! state at which it began, and the tree need not keep older versions of a row.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,10 +15,13 @@ use lsm_tree::{
 };
 use parking_lot::Mutex;
 
+use super::room::{RoomGuard, VolumeNearlyFull};
 use super::{Applied, StateStore, stored_row};
 use crate::raft::{decode, encode};
 use crate::types::StoreError;
 
+/// Directory in which the tree keeps its tables.
+const TABLES_DIR: &str = "tables";
 /// Key of the applied position. It is below the keys of all rows.
 const APPLIED: &[u8] = &[0];
 /// Sequence number for reads and compactions: only the newest version of a row counts.
@@ -26,7 +30,7 @@ const NEWEST: SeqNo = SeqNo::MAX;
 const TABLE_BYTES: u64 = 8 << 20;
 /// Most tables that are open at a time.
 const OPEN_FILES: usize = 24;
-/// Unmerged writes from which a further write first merges them, even if the volume seems to lack the room.
+/// Unmerged writes from which a further write first tries to merge them, even if the volume seems to lack the room.
 const MANY_UNMERGED: usize = 20;
 /// Unmerged writes from which a further write also waits for a compaction that is under way. The tree cannot record more than 255.
 const MOST_UNMERGED: usize = 100;
@@ -47,6 +51,10 @@ pub(crate) struct Tables {
     applied: Mutex<Applied>,
     /// Locked during a compaction.
     compacting: Mutex<()>,
+    /// Shared with the tree.
+    guard: Arc<RoomGuard>,
+    /// Locked while a write has files that are not part of the tree yet. It is locked after `compacting`.
+    ingesting: Mutex<()>,
     /// Set once a write or a compaction has failed.
     has_failed: AtomicBool,
     /// Keeps the store open.
@@ -65,15 +73,34 @@ impl Tables {
         let config = Config::new(&dir, next.clone(), SequenceNumberCounter::default());
         // Not shared: open files would keep the space of a generation that was removed.
         let files = Arc::new(DescriptorTable::new(OPEN_FILES));
-        let tree = config.use_cache(store.cache.clone()).use_descriptor_table(Some(files)).open()?;
+        let config = config.use_cache(store.cache.clone()).use_descriptor_table(Some(files));
+        let guard = Arc::new(RoomGuard::new(store.room.clone()));
+        let tree = config.with_compaction_filter_factory(Some(guard.clone())).open()?;
         next.set(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
         let applied = Mutex::new(read_applied(&tree)?);
-        let (is_current, compacting, has_failed) = (AtomicBool::new(is_current), Mutex::default(), false.into());
-        Ok(Self { tree, generation, dir, is_current, applied, compacting, has_failed, store: store.clone() })
+        let (is_current, (compacting, ingesting, has_failed)) = (AtomicBool::new(is_current), Default::default());
+        Ok(Self {
+            tree,
+            generation,
+            dir,
+            is_current,
+            applied,
+            compacting,
+            guard,
+            ingesting,
+            has_failed,
+            store: store.clone(),
+        })
     }
 
-    pub(super) fn dir(&self) -> &Path {
+    #[cfg(test)]
+    pub(super) fn dir(&self) -> &std::path::Path {
         &self.dir
+    }
+
+    /// Returns whether the volume has room for this many bytes, beside a margin for the log and for checkpoints.
+    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+        self.store.room.takes(bytes)
     }
 
     pub(super) fn set_current(&self, is_current: bool) {
@@ -101,6 +128,7 @@ impl Tables {
         changes.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         changes.dedup_by(|one, other| one.0 == other.0);
         self.catch_up()?;
+        let _ingesting = self.ingesting.lock();
         let mut ingestion = self.tree.ingestion()?;
         if let Some(applied) = applied {
             ingestion.write(APPLIED, &*encode(applied)?)?;
@@ -151,7 +179,14 @@ impl Tables {
         if self.compacting.is_locked() && self.tree.l0_run_count() < MOST_UNMERGED {
             return Ok(());
         }
-        while self.tree.l0_run_count() >= MANY_UNMERGED && self.compact_step()? {}
+        while self.tree.l0_run_count() >= MANY_UNMERGED {
+            match self.compact_step() {
+                Ok(true) => {}
+                // The write may be one of the deletions that make room.
+                Ok(false) | Err(StoreError::NoRoomToCompact) => break,
+                Err(error) => return Err(error),
+            }
+        }
         if self.tree.l0_run_count() >= MOST_UNMERGED { self.compact_all() } else { Ok(()) }
     }
 
@@ -160,20 +195,56 @@ impl Tables {
         let shape = || (0..).map_while(|level| self.tree.level_table_count(level)).collect::<Vec<_>>();
         let _compacting = self.compacting.lock();
         let before = shape();
-        self.change(|| self.tree.compact(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)), NEWEST))?;
+        self.merge(|| self.tree.compact(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)), NEWEST))?;
         Ok(shape() != before)
     }
 
     /// Writes all rows into new tables and removes the old ones, with everything that was deleted or replaced.
     pub(super) fn compact_all(&self) -> Result<(), StoreError> {
         let _compacting = self.compacting.lock();
-        self.change(|| self.tree.major_compact(TABLE_BYTES, NEWEST))
+        self.merge(|| self.tree.major_compact(TABLE_BYTES, NEWEST))
+    }
+
+    /// Runs a compaction. If the volume fills up meanwhile, it removes the output and returns [`StoreError::NoRoomToCompact`]. The
+    /// caller has locked `compacting`.
+    fn merge(&self, compact: impl FnOnce() -> lsm_tree::Result<()>) -> Result<(), StoreError> {
+        let before = self.files()?;
+        // Without this merge the tree takes no further write, so it gets all the room that is left.
+        self.guard.set_lifted(self.tree.l0_run_count() >= MOST_UNMERGED);
+        let is_aborted = self.change(|| match compact() {
+            Err(error) if VolumeNearlyFull::has_caused(&error) => Ok(true),
+            result => result.map(|()| false),
+        })?;
+        if !is_aborted {
+            return Ok(());
+        }
+        tracing::warn!(dir = %self.dir.display(), "aborted a compaction, because the volume is nearly full; enlarge it");
+        // The tree would remove the output only at the next start. The other new files are those of writes.
+        let _ingesting = self.ingesting.lock();
+        // The manifest on disk may name the files of a failed write.
+        if self.has_failed.load(Ordering::Relaxed) {
+            return Err(StoreError::Incomplete);
+        }
+        let written: BTreeSet<_> =
+            self.tree.current_version().iter_tables().map(|table| table.id().to_string()).collect();
+        for name in self.files()?.difference(&before).filter(|name| !written.contains(*name)) {
+            let path = self.dir.join(TABLES_DIR).join(name);
+            std::fs::remove_file(&path).map_err(StoreError::file("remove", &path))?;
+        }
+        Err(StoreError::NoRoomToCompact)
+    }
+
+    /// Returns the names of the files of all tables, which are their ids.
+    fn files(&self) -> Result<BTreeSet<String>, StoreError> {
+        let dir = self.dir.join(TABLES_DIR);
+        let name = |entry: std::io::Result<std::fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
+        std::fs::read_dir(&dir).and_then(|entries| entries.map(name).collect()).map_err(StoreError::file("read", &dir))
     }
 
     /// Makes a change that ends with a new manifest, unless an earlier one has failed. The manifest of the failed change may be the
     /// current one on disk. The tree would write that file again in place, and a crash would then leave no readable manifest.
     /// A change that has begun before the failure is not stopped.
-    fn change(&self, change: impl FnOnce() -> lsm_tree::Result<()>) -> Result<(), StoreError> {
+    fn change<T>(&self, change: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StoreError> {
         if self.has_failed.load(Ordering::Relaxed) {
             return Err(StoreError::Incomplete);
         }

@@ -282,3 +282,55 @@ fn after_a_failed_write_the_tables_do_not_change() {
     assert!(!manifest.exists());
     assert_eq!(group.get(b"a").unwrap(), Some("6".into()));
 }
+
+/// Opens the group on a volume that seems to be full.
+fn open_without_room(dir: &Path) -> GroupStore {
+    let mut store = StateStore::open(dir, 1000, tokio::sync::mpsc::channel(1).0).unwrap();
+    store.room.margin = u64::MAX;
+    store.group(GROUP).unwrap()
+}
+
+#[test]
+fn a_compaction_that_runs_out_of_room_leaves_no_output_and_the_tables_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, body) = (open_without_room(dir.path()), noise().slice(..MIB / 4));
+    (1..=8_u64).for_each(|index| write(&group, index, |rows| rows.add(index.to_be_bytes(), body.clone())));
+    let (before, view) = (size(dir.path()), group.view());
+    assert!(matches!(group.tables().compact_all(), Err(StoreError::NoRoomToCompact)));
+    assert_eq!((size(dir.path()), view.map(Result::unwrap).count()), (before, 8));
+
+    (1..=6_u64).for_each(|index| write(&group, 8 + index, |rows| rows.delete(index.to_be_bytes())));
+    group.tables().compact_all().unwrap();
+    drop(group);
+    assert_eq!(stored(&open(dir.path())).len(), 2);
+}
+
+/// From 20 unmerged writes on, each further one first tries a merge. From 100 on, that merge may use the margin.
+#[test]
+fn checkpoints_go_on_while_their_merges_lack_the_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, body) = (open_without_room(dir.path()), noise().slice(..MIB / 16));
+    let files = (1..=101_u64).map(|index| {
+        write(&group, index, |rows| rows.add(index.to_be_bytes(), body.clone()));
+        fs::read_dir(group.tables().dir().join("tables")).unwrap().count()
+    });
+    assert_eq!(files.skip(99).collect::<Vec<_>>(), [100, 2]);
+    drop(group);
+    assert_eq!(stored(&open(dir.path())).len(), 101);
+}
+
+#[test]
+fn an_aborted_compaction_keeps_the_tables_that_are_written_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, body) = (open_without_room(dir.path()), noise().slice(..MIB / 4));
+    write(&group, 1, |rows| (0..8_u8).for_each(|key| rows.add([key], body.clone())));
+    std::thread::scope(|scope| {
+        let writer = scope
+            .spawn(|| (2..=19_u64).for_each(|index| write(&group, index, |rows| rows.add(index.to_be_bytes(), "v"))));
+        while !writer.is_finished() {
+            assert!(matches!(group.tables().compact_all(), Err(StoreError::NoRoomToCompact)));
+        }
+    });
+    drop(group);
+    assert_eq!(stored(&open(dir.path())).len(), 8 + 18);
+}
