@@ -213,6 +213,10 @@ impl StateMachine for MetaMachine {
         }
     }
 
+    fn row_bytes(&self) -> Option<u64> {
+        Some(self.replica.state.read().row_bytes())
+    }
+
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         let state = restore(rows, |rows| meta::MetaState::restore(rows))?;
         *self.replica.state.write() = state;

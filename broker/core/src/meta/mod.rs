@@ -5,6 +5,8 @@
 //! leader numbers its changes with its term in the upper 32 bits; a change with a lower number than the newest is
 //! refused, so a late change of a former leader has no effect.
 
+mod view;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -13,7 +15,7 @@ use covey_types::{NodeEpoch, NodeId, Ordinal, ShardId};
 use serde::{Deserialize, Serialize};
 
 use crate::rows::{self, Rows, Unreadable, UnreadableEntry};
-use crate::topic::{Filter, Name, Tree};
+use crate::topic::{Filter, Tree};
 
 /// One entry of the meta log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +137,8 @@ pub struct MetaState {
     tree: Tree<ShardId, QoS>,
     /// The same routes, by shard.
     routes: BTreeMap<(ShardId, Box<str>), QoS>,
+    /// Bytes of the filters in `routes`.
+    filter_bytes: u64,
     /// Highest `order` of a fence or change, by shard.
     fences: BTreeMap<ShardId, u64>,
     /// Number of nodes that the cluster is to have; `None` if it was never told.
@@ -290,18 +294,26 @@ impl MetaState {
             let Ok(parsed) = filter.parse::<Filter>() else { continue };
             let key = route_key(shard, &filter);
             if let Some(qos) = qos {
-                self.tree.insert(&parsed, shard, qos);
                 rows.put(key, vec![qos.into()]);
-                self.routes.insert((shard, filter), qos);
+                self.insert_route(shard, filter, &parsed, qos);
             } else {
-                self.tree.remove(&parsed, &shard);
                 rows.delete(key);
-                self.routes.remove(&(shard, filter));
+                self.tree.remove(&parsed, &shard);
+                self.filter_bytes -=
+                    self.routes.remove_entry(&(shard, filter)).map_or(0, |((_, filter), _)| filter.len() as u64);
             }
         }
         self.header.routes_index = Some(index);
         self.write_header(rows);
         Answer::Done
+    }
+
+    fn insert_route(&mut self, shard: ShardId, filter: Box<str>, parsed: &Filter, qos: QoS) {
+        let bytes = filter.len() as u64;
+        self.tree.insert(parsed, shard, qos);
+        if self.routes.insert((shard, filter), qos).is_none() {
+            self.filter_bytes += bytes;
+        }
     }
 
     fn resize(&mut self, nodes: u32, rows: &mut dyn Rows) -> Answer {
@@ -391,77 +403,13 @@ impl MetaState {
                     let (shard, filter) = route_of(&key).ok_or_else(|| unreadable.clone())?;
                     let parsed = filter.parse::<Filter>().map_err(|_| unreadable.clone())?;
                     let qos = value.first().and_then(|bits| QoS::from_bits(*bits)).ok_or(unreadable)?;
-                    state.tree.insert(&parsed, shard, qos);
-                    state.routes.insert((shard, filter), qos);
+                    state.insert_route(shard, filter, &parsed, qos);
                 }
                 b'z' => state.size = Some(rows::decode(kind, &value)?),
                 _ => return Err(unreadable),
             }
         }
         Ok(state)
-    }
-
-    // Read access for nodes.
-
-    /// Returns the cluster id and the counters.
-    pub fn header(&self) -> &Header {
-        &self.header
-    }
-
-    /// All nodes that ever were members, removed ones included.
-    pub fn members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
-        self.members.iter().map(|(node, member)| (*node, member))
-    }
-
-    /// The nodes that are members, without removed ones.
-    pub fn present_members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
-        self.members().filter(|(_, member)| !member.removed)
-    }
-
-    /// Returns the number of nodes that the cluster is to have; `None` if it was never told, and then no member retires.
-    pub fn size(&self) -> Option<u32> {
-        self.size
-    }
-
-    /// Returns whether the member with this ordinal is to leave the cluster.
-    pub fn retires(&self, ordinal: Ordinal) -> bool {
-        self.size.is_some_and(|size| ordinal.get() >= size)
-    }
-
-    /// Returns whether the node has left, and no other node has its ordinal: what its disk holds is not needed any more.
-    pub fn has_left(&self, node: NodeId) -> bool {
-        let Some(left) = self.members.get(&node).filter(|member| member.removed) else { return false };
-        !self.present_members().any(|(_, member)| member.ordinal == left.ordinal)
-    }
-
-    /// Returns a node that is or was a member.
-    pub fn member(&self, node: NodeId) -> Option<&Member> {
-        self.members.get(&node)
-    }
-
-    /// Returns the shards with a subscription that matches the name, each with its highest QoS over all matching
-    /// filters.
-    pub fn matches(&self, name: &Name) -> BTreeMap<ShardId, QoS> {
-        let mut shards = BTreeMap::new();
-        self.tree.matches(name, |shard, qos| {
-            let highest = shards.entry(*shard).or_insert(*qos);
-            *highest = (*highest).max(*qos);
-        });
-        shards
-    }
-
-    /// Routes of one shard: filters with their highest QoS.
-    pub fn routes_of(&self, shard: ShardId) -> impl Iterator<Item = (&str, QoS)> {
-        let first = (shard, Box::<str>::from(""));
-        self.routes
-            .range(first..)
-            .take_while(move |((owner, _), _)| *owner == shard)
-            .map(|((_, filter), qos)| (&**filter, *qos))
-    }
-
-    /// Returns the highest QoS of a shard's subscriptions with exactly this filter; `None` if there is no route.
-    pub fn route(&self, shard: ShardId, filter: &str) -> Option<QoS> {
-        self.routes.get(&(shard, filter.into())).copied()
     }
 }
 

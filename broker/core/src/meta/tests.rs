@@ -94,3 +94,17 @@ fn a_survivor_is_the_only_member_and_others_join_under_the_free_ordinals() {
     let up = back.apply(7, Command::NodeUp { node: nodes[2], incarnation: 1, former: None }, &mut rows);
     assert_eq!(up, Answer::Epoch(NodeEpoch::new((1 << 32) + (1 << 13) + 2)));
 }
+
+/// The state store writes all rows again when its tables have twice the estimate.
+#[test]
+fn the_estimate_of_the_rows_follows_the_routes_also_after_a_restart() {
+    let (mut state, mut rows, long) = (MetaState::default(), Stored::new(), "a".repeat(60_000));
+    for (order, (qos, least)) in
+        (1..).zip([(Some(QoS::AtMostOnce), 60_000), (Some(QoS::AtLeastOnce), 60_000), (None, 0), (None, 0)])
+    {
+        let changes = vec![(long.as_str().into(), qos)];
+        state.apply(order, Command::Routes { shard: ShardId::new(1), order, changes }, &mut rows);
+        assert!((least..least + 100).contains(&state.row_bytes()), "{} after change {order}", state.row_bytes());
+        assert_eq!(MetaState::restore(rows.clone()).unwrap().row_bytes(), state.row_bytes());
+    }
+}
