@@ -254,6 +254,14 @@ pub struct End {
     pub drop_will: bool,
 }
 
+impl End {
+    /// Returns whether the end may wait for the publishes of its connection, so that its will follows them. One that drops the will or
+    /// changes the expiry must not: the client's next claim could come first, and the shard would then ignore the end.
+    pub fn may_wait(&self) -> bool {
+        !self.drop_will && self.expiry.is_none()
+    }
+}
+
 /// One filter of a SUBSCRIBE.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {

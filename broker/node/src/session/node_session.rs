@@ -315,8 +315,7 @@ impl Session for NodeSession {
         }
         let expiry = ended.expiry.map(whole_seconds);
         let end = End { client: local.client.clone(), owner: local.owner, expiry, drop_will: ended.drop_will };
-        // A new expiry does not wait: it would be lost if the client's next claim came first.
-        let may_wait = local.has_will && !ended.drop_will && expiry.is_none();
+        let may_wait = local.has_will && end.may_wait();
         if let Some(routed) = self.queue.lock().routed().filter(|_| may_wait) {
             return Some(self.end_after(routed, end));
         }

@@ -157,7 +157,8 @@ impl ShardClient {
         state.waiting.get_or_insert_with(Instant::now).elapsed() > LINK_STALL_TIMEOUT + self.transfer_time
     }
 
-    /// Handles `Attached`: resends everything without an outcome, in order, before anything new.
+    /// Handles `Attached`: resends everything without an outcome before anything new. Calls go first, so that a claim or a DISCONNECT
+    /// does not wait for a full window of messages. The end of a broken connection follows the messages, and so does its will.
     fn attached(&self, epoch: NodeEpoch, link: &LinkSender) {
         let mut state = self.state.lock();
         if state.epoch != Some(epoch) {
@@ -176,12 +177,16 @@ impl ShardClient {
         let now = Instant::now();
         state.calls.retain(|_, call| call.until.is_none_or(|until| now < until));
         state.calls.values_mut().for_each(|call| call.is_sent = true);
-        let calls: Vec<ToShard> =
-            state.calls.iter().map(|(id, call)| ToShard::Call { id: *id, operation: call.operation.clone() }).collect();
-        let enqueues: Vec<ToShard> =
-            state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.clone())).collect();
-        let held: Vec<ToShard> = state.held.values().cloned().map(ToShard::Open).collect();
-        calls.into_iter().chain(enqueues).chain(held).for_each(|message| state.send(|| message));
+        let calls = state.calls.iter().map(|(id, call)| ToShard::Call { id: *id, operation: call.operation.clone() });
+        let may_wait =
+            |call: &ToShard| matches!(call, ToShard::Call { operation: Operation::End(end), .. } if end.may_wait());
+        let (ends, mut frames): (Vec<_>, Vec<_>) = calls.partition(may_wait);
+        frames.extend(state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.clone())));
+        frames.extend(ends);
+        frames.extend(state.held.values().cloned().map(ToShard::Open));
+        for frame in frames {
+            state.send(|| frame);
+        }
         state.members.report_all(link);
     }
 

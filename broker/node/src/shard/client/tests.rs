@@ -96,6 +96,29 @@ async fn changes_of_members_wait_for_a_slow_link_and_only_the_latest_are_sent() 
     assert_eq!(known.into_values().collect::<Vec<_>>(), [(5, 2); 200]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_gets_a_disconnect_before_the_messages_and_a_broken_connection_behind_them() {
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0);
+    client.reset(Some(NodeEpoch::FIRST));
+    let message = crate::publish::message::of_broker(crate::publish::message::text("a"), "1".into());
+    drop(client.enqueue(NodeEpoch::FIRST, message, Attempt::First));
+    for (name, drop_will, expiry) in [("broken", false, None), ("disconnect", true, None), ("expiry", false, Some(1))] {
+        drop(client.call(Operation::End(End { client: name.into(), owner: OwnerEpoch::FIRST, expiry, drop_will })));
+    }
+    let (to, mut link) = mpsc::unbounded_channel();
+    let leader = Arc::new(SlowLeader(to));
+    tokio::spawn(client.run(leader.clone(), leader, CancellationToken::new()));
+    let mut resent = Vec::new();
+    while let Ok(Some((frame, _))) = tokio::time::timeout(Duration::from_secs(1), link.recv()).await {
+        match frame {
+            ToShard::Call { operation: Operation::End(end), .. } => resent.push(String::from(end.client)),
+            ToShard::Enqueue(_) => resent.push("message".into()),
+            _ => {}
+        }
+    }
+    assert_eq!(resent, ["disconnect", "expiry", "message", "broken"]);
+}
+
 struct NoLeader;
 
 impl ShardDialer for NoLeader {

@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{ENTRY_WORK, Entry, Operation, Outcome, QueueLimits, ShardState};
 use covey_mqtt::budget::Charge;
 use covey_raft::Pipeline;
@@ -133,8 +134,9 @@ impl Batch {
         self.is_due = was_due || self.is_full();
     }
 
-    /// Makes the deferred operations due.
+    /// Makes the deferred operations due, and releases the memory that a long queue has taken.
     pub(super) fn flush(&mut self) {
+        self.queue.shrink_if_sparse();
         self.is_due |= !self.queue.is_empty();
     }
 
@@ -183,10 +185,14 @@ impl Batch {
     }
 
     /// Drops the messages of a link that has ended. Its node sends them again, and each copy would take as long as the first.
+    /// The ends of broken connections behind them go too, since their wills must not overtake those messages.
     pub(super) fn drop_messages_of(&mut self, ended: LinkId) {
-        let (round, mut position) = (self.round, 0);
-        self.queue.retain(|(_, waiter, bytes)| {
-            let goes = matches!(waiter, Waiter::Enqueue { link, .. } if *link == ended);
+        let (round, mut position, mut has_dropped) = (self.round, 0, false);
+        self.queue.retain(|(operation, waiter, bytes)| {
+            let may_wait = matches!(operation, Operation::End(end) if end.may_wait());
+            let goes =
+                waiter.link() == Some(ended) && (matches!(waiter, Waiter::Enqueue { .. }) || (may_wait && has_dropped));
+            has_dropped |= goes;
             if goes {
                 self.bytes -= bytes;
                 self.round -= usize::from(position < round);
@@ -303,6 +309,8 @@ fn size(operation: &Operation) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use covey_core::shard::End;
+
     use super::*;
 
     /// Returns the operations of the next entry.
@@ -340,6 +348,21 @@ mod tests {
         batch.drop_messages_of(ended);
         assert_eq!([(); 2].map(|()| take(&mut batch, &[])), [[done(1)], [done(3)]]);
         assert_eq!((batch.bytes, batch.waiting_links().len()), (0, 0));
+    }
+
+    #[test]
+    fn no_will_overtakes_the_dropped_messages_of_its_link() {
+        let (mut batch, link) = (Batch::new(0), 1);
+        let end =
+            |drop_will, expiry| Operation::End(End { client: "c".into(), owner: OwnerEpoch::FIRST, expiry, drop_will });
+        let (broken, disconnected, new_expiry) = (end(false, None), end(true, None), end(false, Some(1)));
+        batch.push(broken.clone(), Waiter::Call { link, id: 1 });
+        batch.push(Operation::Sweep, Waiter::Enqueue { link, number: 1 });
+        for (id, end) in (2..).zip([&broken, &disconnected, &new_expiry]) {
+            batch.push(end.clone(), Waiter::Call { link, id });
+        }
+        batch.drop_messages_of(link);
+        assert_eq!(take(&mut batch, &[]), [broken, disconnected, new_expiry]);
     }
 
     #[test]
