@@ -86,6 +86,9 @@ pub(super) fn check_size(records: &[Record]) -> Result<(), Error> {
     if bytes > MAX_SUBMISSION_BYTES { Err(Misuse::TooLarge { bytes }.into()) } else { Ok(()) }
 }
 
+/// Most bytes that a [`FrameBuffer`] keeps between two frames. An idle log has no timer that could release more.
+const KEPT_BYTES: usize = 256 << 10;
+
 /// A frame in construction, in a buffer that is reused.
 #[derive(Debug, Default)]
 pub(super) struct FrameBuffer(Vec<u8>);
@@ -114,11 +117,15 @@ impl FrameBuffer {
         Some(&self.0)
     }
 
-    /// Releases memory after an unusually large frame.
-    pub(super) fn shrink(&mut self, capacity: usize) {
-        if self.0.capacity() > capacity {
-            self.0.clear();
-            self.0.shrink_to(capacity);
+    /// Makes room for this many further bytes.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.0.reserve(bytes);
+    }
+
+    /// Releases the memory of a large frame.
+    pub(super) fn shrink(&mut self) {
+        if self.0.capacity() > KEPT_BYTES {
+            self.0 = Vec::new();
         }
     }
 }

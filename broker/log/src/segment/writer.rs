@@ -20,6 +20,8 @@ use super::{Error, Options, Record, Shared, Submission, segment_name, temporary_
 
 /// Least number of frames like the present one that have to fit into the zeros.
 const FRAMES_IN_ZEROS: u64 = 8;
+/// Estimated bytes of a submission in a frame, besides its payload.
+const SUBMISSION_BYTES: usize = 64;
 
 /// Segment to which the writer appends.
 #[derive(Debug)]
@@ -220,6 +222,7 @@ impl Writer {
         }
         self.shared.operation.begin();
         self.frame.clear();
+        self.frame.reserve(batch.iter().map(|submission| submission.bytes + SUBMISSION_BYTES).sum());
         for record in batch.iter().flat_map(|submission| &submission.records) {
             self.frame.push(record).map_err(|source| failed("encode", io::Error::other(source)))?;
             self.marks.entry(record.group()).or_default().step(record)?;
@@ -230,7 +233,7 @@ impl Writer {
         let started = Instant::now();
         self.current.file.sync().map_err(|source| failed("sync", source))?;
         (self.shared.options.on_sync)(started.elapsed());
-        self.frame.shrink(self.shared.options.batch_bytes.saturating_mul(2));
+        self.frame.shrink();
         self.shared.ledger.lock().add_frame(written, batch.iter().flat_map(|submission| &submission.records));
         if is_full {
             self.evict();
