@@ -13,6 +13,7 @@ use covey_types::NodeId;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::group::{Group, NodeContext};
@@ -53,12 +54,7 @@ impl Heard {
 
     /// Returns whether the leader was heard within its lease.
     pub(super) fn is_recent(&self) -> bool {
-        self.is_within(self.lease)
-    }
-
-    /// Returns whether the leader was heard within this time.
-    pub(super) fn is_within(&self, time: Duration) -> bool {
-        self.last.lock().is_some_and(|last| last.elapsed() < time)
+        self.last.lock().is_some_and(|last| last.elapsed() < self.lease)
     }
 }
 
@@ -127,9 +123,12 @@ impl Group {
         Ok(())
     }
 
-    /// Returns the vote of this node. The engine's metrics show a vote only when it is on the disk; until then the node would
-    /// disturb an election that is under way.
-    async fn vote(&self) -> Result<Vote, Fatal<Types>> {
-        self.raft.with_raft_state(|state| *state.vote_ref()).await
+    /// Returns the vote of this node, when the engine has worked off its queue. Its metrics show a vote only when that is on the
+    /// disk; until then the node would disturb an election that is under way.
+    pub(super) async fn vote(&self) -> Result<Vote, Fatal<Types>> {
+        // Not `with_raft_state`, which logs an error if its caller has given up meanwhile.
+        let (answer, vote) = oneshot::channel();
+        self.raft.external_request(move |state| _ = answer.send(*state.vote_ref())).await?;
+        vote.await.map_err(|_| Fatal::Stopped)
     }
 }

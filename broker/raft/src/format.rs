@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesResponse, SnapshotResponse, StreamAppendResult};
-use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{SnapshotResponse, StreamAppendError};
+use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::network::wire::{HeartbeatReply, StreamReply};
 use super::raft::{
     Append, Command, Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Types, Vote, decode,
     decode_append, decode_entry, encode, encode_append, encode_entry,
@@ -110,6 +111,8 @@ fn requests(samples: &mut Samples) {
     assert_eq!(encode_append(&decode_append(&bytes).unwrap()).unwrap(), bytes);
     samples.bytes("append", &bytes);
     samples.add("vote_request", &VoteRequest::<Types>::new(Vote::new(1015, OTHER), Some(id(1016))));
+    let (vote, leadership_transfer_from) = (Vote::new(1028, OTHER), Some(Vote::new_committed(1029, NODE)));
+    samples.add("vote_request.transfer", &VoteRequest::<Types> { vote, last_log_id: None, leadership_transfer_from });
     let transfer = TransferLeaderRequest::<Types>::new(Vote::new_committed(1017, NODE), OTHER, Some(id(1018)));
     samples.add("transfer", &transfer);
     let meta = SnapshotMeta { last_log_id: Some(id(1019)), last_membership: stored() };
@@ -117,10 +120,12 @@ fn requests(samples: &mut Samples) {
 }
 
 fn replies(samples: &mut Samples) {
-    samples.add("append_reply.Success", &AppendEntriesResponse::<Types>::Success);
-    samples.add("append_reply.HigherVote", &AppendEntriesResponse::<Types>::HigherVote(Vote::new(1021, OTHER)));
-    let appended: StreamAppendResult<Types> = Ok(Some(id(1022)));
-    samples.add("stream_reply", &appended);
+    samples.add("append_reply.Success", &HeartbeatReply::Success);
+    samples.add("append_reply.HigherVote", &HeartbeatReply::HigherVote(Vote::new(1021, OTHER)));
+    samples.add::<StreamReply>("stream_reply", &Ok(Some(id(1022))));
+    samples.add::<StreamReply>("stream_reply.Conflict", &Err(StreamAppendError::Conflict(id(1026))));
+    samples.add::<StreamReply>("stream_reply.HigherVote", &Err(StreamAppendError::HigherVote(Vote::new(1027, NODE))));
     samples.add("vote_reply", &VoteResponse::<Types>::new(Vote::new(1023, NODE), Some(id(1024)), true));
+    samples.add::<TransferLeaderResponse<Types>>("transfer_reply", &Ok(()));
     samples.add("snapshot_reply", &SnapshotResponse::<Types>::new(Vote::new(1025, NODE)));
 }

@@ -115,8 +115,10 @@ pub(super) fn config(timing: &Timing) -> Result<Arc<openraft::Config>, StartErro
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: "covey".to_owned(),
-        // The module `heartbeats` sets the pace. This is the time that openraft waits for the answer to a heartbeat, and so the
-        // longest round trip at which a leader is confirmed. Its checks allow little more.
+        // The module `heartbeats` sets the pace.
+        enable_tick: false,
+        // This is the timeout of a heartbeat, and so the longest round trip at which a leader is confirmed. openraft's checks allow
+        // little more.
         heartbeat_interval: millis(timing.election_min * 2 / 3),
         // A follower that has just acknowledged entries needs no heartbeat.
         heartbeat_min_interval: Some(millis((timing.heartbeat / 2).min(timing.election_min / 6))),

@@ -1,10 +1,7 @@
 //! One timer for the heartbeats of all groups of a node (docs/adr/0031-quiet-groups.md).
 //!
-//! Each engine has a timer of its own, which fires about 15 times a second. It is stopped while the node leads the group or
-//! hears its leader. Heartbeats of all groups then leave at the same moment, and share their wake-ups and TCP segments.
-//!
-//! Invariant: on a node that does not hear a leader, the engine's timer runs again within three heartbeat intervals. Elections
-//! are its work.
+//! It replaces the heartbeat timers of the engines. Heartbeats of all groups leave at the same moment, and share their wake-ups and
+//! TCP segments.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,17 +23,13 @@ pub(super) async fn run(groups: Vec<Arc<Group>>, interval: Duration, context: Ar
     context.stop.run_until_cancelled(all).await;
 }
 
-/// Sends the heartbeats of a group while this node leads it, and starts and stops the engine's timer.
+/// Sends the heartbeats of a group while this node leads it.
 async fn beat(group: &Group, start: Instant, interval: Duration) -> Result<(), Fatal<Types>> {
-    let (mut ticks, server, mut has_timer) = (interval_at(start, interval), group.raft.server_metrics(), true);
+    let (mut ticks, server) = (interval_at(start, interval), group.raft.server_metrics());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
         let leads = server.borrow_watched().state == ServerState::Leader;
-        let needs_timer = !leads && !group.heard.is_within(2 * interval);
-        if std::mem::replace(&mut has_timer, needs_timer) != needs_timer {
-            group.raft.runtime_config().tick(needs_timer);
-        }
         if leads {
             group.raft.trigger().heartbeat().await?;
         }

@@ -44,6 +44,9 @@ impl Group {
             Err(RaftError::APIError(openraft::errors::InitializeError::NotInMembers(_))) => {
                 Err(InitializeError::NotListed)
             }
+            Err(RaftError::APIError(openraft::errors::InitializeError::InvalidMembership(error))) => {
+                Err(InitializeError::Refused { group: self.id, reason: chain(&error) })
+            }
             // Not allowed: an entry or a vote of another member arrived in the meantime.
             Ok(()) | Err(RaftError::APIError(openraft::errors::InitializeError::NotAllowed(_))) => Ok(()),
             Err(RaftError::Fatal(_)) => Err(InitializeError::Stopped),

@@ -26,7 +26,9 @@ impl RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
     type Vote = openraft::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Command, NodeId, Member>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<NodeId, Member>;
+    type Payload = EntryPayload<Command, Membership>;
     type Entry = openraft::Entry<Self::LeaderId, Self::Payload>;
     type AsyncRuntime = openraft::TokioRuntime;
     type Responder<T>

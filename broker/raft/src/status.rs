@@ -48,7 +48,7 @@ impl Group {
             snapshot: index(self.store.last_checkpoint()),
             purged: index(metrics.purged),
             voters: named(membership.voter_ids().collect()),
-            learners: named(membership.learner_ids().collect()),
+            learners: named(membership.non_write_voter_ids().collect()),
             joint: membership.get_joint_config().len() > 1,
             lag: lag.map(|(id, matched)| (*id, matched.map(|at| last.saturating_sub(at.index)))).collect(),
             silent: silent.map(|(id, _)| *id).collect(),

@@ -90,7 +90,7 @@ async fn start(dir: &Path, log: &Log) -> RaftGroups {
 async fn append(replica: &RaftGroups, term: u64, prev: Option<LogId>, entries: Vec<Entry>, commit: Option<LogId>) {
     let request = Append { vote: Vote::new_committed(term, LEADER), prev_log_id: prev, leader_commit: commit, entries };
     let group = replica.group(GROUP).unwrap();
-    assert!(group.raft.append_entries(request).await.unwrap().is_success());
+    group.raft.append_entries(request).await.unwrap().unwrap();
 }
 
 async fn eventually(what: &str, holds: impl Fn() -> bool) {

@@ -12,7 +12,7 @@ use crate::history::{count, counted};
 use crate::scheduler::now;
 use crate::world::World;
 
-/// Name of the count of shards with subscribers that have appended one entry during the stall, and none right after it.
+/// Name of the count of shards that have appended one entry during the stall, and none right after it.
 pub(crate) const REFUSALS: &str = "pipelines ended by a refusal";
 /// Name of the count of claims that were resent at the limit of wills.
 pub(crate) const RESENT_CLAIMS: &str = "resent claims with a large will";
@@ -23,43 +23,52 @@ const TOPIC: &str = "0/1";
 
 /// Lets the leader of a shard propose an Enqueue after openraft has refused the one before it.
 ///
-/// All disks stall while three messages are published. The entry of the first stays in flight. openraft refuses that of the second,
-/// because no majority has answered for an election timeout. The third waits, since two entries are in flight. The leader takes
-/// results in order: when the disks go on, it proposes the third entry before it sees the refusal. Its pipeline must refuse
-/// that entry too.
+/// All disks stall while three messages are published, and the publisher's node hears no other. The entry of the first message stays in
+/// flight. openraft refuses that of the second, because no majority has answered for an election timeout. The third waits, since two
+/// entries are in flight. Then heartbeats are answered again. The leader takes results in order: when the disks go on, it proposes the
+/// third entry before it sees the refusal. Its pipeline must refuse that entry too.
 pub(crate) fn refuse_an_entry(world: &mut World) {
     world.calm_down();
     for client in world.clients.iter_mut().filter(|client| client.role == Role::Subscriber) {
         client.subscribe(TOPIC);
     }
     world.calm_down();
+    let first = |role| world.clients.iter().find(|client| client.role == role).unwrap();
+    let (publisher, group) = (first(Role::Publisher).node().unwrap(), GroupId::shard(first(Role::Subscriber).shard()));
+    hand_over(world, group, publisher);
     // An entry with acknowledgements would be a second one in flight.
     world.run_for(Duration::from_millis(500));
-    let pauses = [800, 100, 100].map(Duration::from_millis);
-    let until = now() + pauses.iter().sum::<Duration>();
-    world.machines.iter_mut().for_each(|machine| machine.stalled_until = until);
+    let pauses = [590, 10, 100].map(Duration::from_millis);
+    // The last heartbeat is some time ago, so the lease of 620 ms ends during the cut. The failure detector would take 620 ms.
+    let (until, cut_until) = (now() + pauses.iter().sum::<Duration>(), now() + Duration::from_millis(606));
+    for (ordinal, machine) in world.machines.iter_mut().enumerate() {
+        machine.stalled_until = until;
+        world.network.cut((ordinal, publisher), cut_until);
+    }
     for pause in pauses {
         world.clients.iter_mut().for_each(|client| client.prompt(TOPIC));
         world.run_for(pause);
     }
-    let subscribers = world.clients.iter().filter(|client| client.role == Role::Subscriber);
-    let groups: Vec<GroupId> = subscribers.map(|client| GroupId::shard(client.shard())).collect();
-    let mut stalled: Vec<(usize, GroupId, u64)> = Vec::new();
-    for (ordinal, node) in world.nodes().enumerate() {
-        for group in node.groups_led().filter(|group| groups.contains(group)) {
-            let status = node.group_status(group);
-            stalled.extend((status.last == status.applied + 1).then_some((ordinal, group, status.last)));
-        }
-    }
+    let status = |world: &World| world.machines[publisher].node().unwrap().group_status(group);
+    let stalled = status(world);
     // After a refusal the leader pauses for 100 ms, so an entry within this time has no repetitions.
     world.run_for(Duration::from_millis(60));
-    for (ordinal, group, last) in stalled {
-        if world.machines[ordinal].node().unwrap().group_status(group).last == last {
-            count(REFUSALS);
-        }
+    if stalled.last == stalled.applied + 1 && status(world).last == stalled.last {
+        count(REFUSALS);
     }
     // The messages are owed only if they are acknowledged before an UNSUBSCRIBE.
     world.calm_down();
+}
+
+/// Runs until a node leads a group, of which it must be a voter.
+fn hand_over(world: &mut World, group: GroupId, ordinal: usize) {
+    let to = world.machines[ordinal].node().unwrap().id();
+    world.run_until("the leadership has moved", |world| {
+        for machine in &world.machines {
+            machine.spawn(move |(node, _)| async move { drop(node.transfer_leader(group, to).await) });
+        }
+        world.machines[ordinal].node().unwrap().leads(group)
+    });
 }
 
 /// Lets a node send a claim again while its first copy waits for the disks. The will of that copy has reached the limit of wills.

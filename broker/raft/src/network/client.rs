@@ -15,14 +15,15 @@ use futures::StreamExt as _;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{
-    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RPCTypes,
+    RaftNetworkFactory,
 };
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -36,6 +37,7 @@ use super::super::types::{Member, Purpose};
 use super::heartbeat::HeartbeatStream;
 use super::pipeline::{Appended, Closing, Outgoing, Window, incoming};
 use super::rate::Rate;
+use super::wire::StreamReply;
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE, peer_client};
 
 /// Pause after a peer was not reachable.
@@ -163,7 +165,7 @@ impl Client {
                 .await
                 .map_err(|status| failed(&status))?,
         };
-        let result: Appended = read_reply(&reply);
+        let result = read_appended(&reply);
         // The peer ends the stream after a refusal.
         self.heartbeats = matches!(result, Ok(Ok(_))).then_some(stream);
         result
@@ -256,37 +258,30 @@ pub(super) fn read_reply<T: DeserializeOwned>(reply: &proto::RaftReply) -> Resul
     }
 }
 
+/// Decodes an answer on a stream `Append`.
+pub(super) fn read_appended(reply: &proto::RaftReply) -> Appended {
+    Ok(read_reply::<StreamReply>(reply)?.map_err(Into::into))
+}
+
 fn body<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     encode(value).map_err(|error| network(&error))
 }
 
-impl RaftNetworkV2<Types> for Client {
-    type SnapshotData = View;
-
-    /// The trait requires this method, but it is never called: openraft calls it only from the default `stream_append`, which
-    /// this client replaces.
-    async fn append_entries(
-        &mut self,
-        request: Append,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RpcError> {
-        let payload = encode_append(&request).map_err(|error| network(&error))?;
-        self.call(RPCTypes::AppendEntries, KIND_APPEND, payload, option.hard_ttl()).await
-    }
-
+impl NetStreamAppend<Types> for Client {
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RpcError>>
     where
         S: futures::Stream<Item = Append> + openraft::OptionalSend + Unpin + 'static,
     {
         if self.beats {
-            // openraft passes one heartbeat at a time, and sets the timeout.
+            // openraft passes one heartbeat at a time, and the next one only after this call has ended.
             return Box::pin(async move {
                 let Some(request) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
-                let answer = self.heartbeat(&request).await?;
+                let overdue = self.timed_out(RPCTypes::AppendEntries, option.hard_ttl());
+                let answer = timeout(overdue.timeout, self.heartbeat(&request)).await.map_err(|_| overdue)??;
                 Ok(futures::stream::iter([Ok(answer)]).boxed())
             });
         }
@@ -295,18 +290,13 @@ impl RaftNetworkV2<Types> for Client {
         let requests = Outgoing::new(Arc::clone(&window), empty, self.factory.serves_reads);
         let window = Closing::new(window);
         Box::pin(async move {
-            let replies: BoxStream<'s, Appended> = match self.open_append(requests, window).await {
-                Ok(replies) => replies,
-                Err(error) => {
-                    // openraft pauses only where it takes the first request from its input, which did not happen.
-                    sleep(BACKOFF).await;
-                    return Err(error);
-                }
-            };
+            let replies: BoxStream<'s, Appended> = self.open_append(requests, window).await?;
             Ok(replies)
         })
     }
+}
 
+impl NetVote<Types> for Client {
     async fn vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
         self.call(RPCTypes::Vote, KIND_VOTE, body(&request)?, option.hard_ttl()).await
     }
@@ -318,6 +308,10 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<VoteResponse<Types>, RpcError> {
         self.call(RPCTypes::Vote, KIND_PRE_VOTE, body(&request)?, option.hard_ttl()).await
     }
+}
+
+impl NetSnapshot<Types> for Client {
+    type SnapshotData = View;
 
     async fn full_snapshot(
         &mut self,
@@ -331,7 +325,9 @@ impl RaftNetworkV2<Types> for Client {
             result = self.send_snapshot(vote, snapshot) => Ok(result?),
         }
     }
+}
 
+impl NetTransferLeader<Types> for Client {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
@@ -339,7 +335,9 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
         self.call(RPCTypes::TransferLeader, KIND_TRANSFER, body(&request)?, option.hard_ttl()).await
     }
+}
 
+impl NetBackoff<Types> for Client {
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }

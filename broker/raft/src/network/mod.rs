@@ -10,6 +10,7 @@ mod heartbeat;
 mod pipeline;
 pub(super) mod rate;
 pub(super) mod server;
+pub(super) mod wire;
 
 use covey_contract::proto::peer_client::PeerClient;
 use tonic::transport::Channel;

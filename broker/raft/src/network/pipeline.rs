@@ -1,21 +1,9 @@
-//! One stream of append requests to one peer: a window of unanswered requests, and answers that prove no more than
-//! they should.
+//! One stream of append requests to one peer, with a window of unanswered requests.
 //!
-//! openraft (0.10.0-alpha.37) keeps a queue of the requests that its input stream yielded, each with the time. It
-//! takes an answer up to log id X as the answer to *every* queued request that ends at or below X. A request without
-//! entries, which only carries the commit index, ends where the request before it ends. The answer to the older
-//! request would thus count as an answer to the younger one too, and the leader's lease and ReadIndex would rest on a
-//! request that may never have arrived. Therefore an answer is held back while younger requests with the same end are
-//! unanswered (their answers follow in order and prove more). And after an answer is handed over, no request is taken
-//! from openraft until openraft polls for the next answer: only then has it processed the first one.
+//! A group that serves no reads does not send the requests that only carry the commit index, which halves its messages at a low rate.
 //!
-//! A group that serves no reads does not send those requests at all, which halves its messages at a low rate. An answer may then
-//! count for a request that was never sent, and only a read index would rest on that.
-//!
-//! While openraft's input waits for entries, it holds a lock of its replication task, and it takes entries from state
-//! that the next stream shares. If openraft abandons a stream but the connection still holds it, the input would block
-//! the next stream or take its entries. So the input belongs to the window and is dropped with it, even if the rest of
-//! the stream is still held.
+//! openraft's input reads the log, and a purge waits for that. The connection may hold the stream long after openraft has abandoned
+//! it. So the input belongs to the window and is dropped with it, even if the rest of the stream is still held.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -27,13 +15,13 @@ use covey_contract::proto;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, Timeout};
-use openraft::raft::StreamAppendResult;
+use openraft::raft::AppendResult;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::super::raft::{Append, LogId, Types, command_len, encode_append};
-use super::client::{failed, read_reply};
+use super::super::raft::{Append, Types, command_len, encode_append};
+use super::client::{failed, read_appended};
 use super::transfer_time;
 
 /// Most unanswered requests of one stream.
@@ -42,14 +30,12 @@ const WINDOW: usize = 16;
 const WINDOW_BYTES: usize = 16 << 20;
 
 /// An answer of the follower, or the error that ends the stream.
-pub(super) type Appended = Result<StreamAppendResult<Types>, RPCError<Types>>;
+pub(super) type Appended = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// An unanswered request.
 struct Sent {
     /// Time at which it was sent.
     at: Instant,
-    /// End of the follower's log after it has taken the request.
-    end: Option<LogId>,
     /// Bytes of its commands.
     bytes: usize,
 }
@@ -62,8 +48,6 @@ struct State {
     input: Option<BoxStream<'static, Append>>,
     /// Sent requests without an answer, oldest first.
     unanswered: VecDeque<Sent>,
-    /// An answer was handed to openraft, which has not polled for the next one.
-    handing_over: bool,
     /// Wakes the sending direction.
     waker: Option<Waker>,
 }
@@ -94,25 +78,13 @@ impl Window {
         }
     }
 
-    /// openraft polls for an answer, so it has processed the last one.
-    fn asked(&self) {
-        self.change(|state| state.handing_over = false);
-    }
-
-    /// Removes the oldest request, which was answered. Returns whether the answer may be handed over.
-    fn answered(&self) -> bool {
-        let mut may = true;
+    /// Removes the oldest request, which was answered.
+    fn answered(&self) {
         self.change(|state| {
-            let answered = state.unanswered.pop_front();
+            state.unanswered.pop_front();
             // The next one has waited behind it.
             state.unanswered.iter_mut().take(1).for_each(|next| next.at = Instant::now());
-            may = match (answered, state.unanswered.front()) {
-                (Some(answered), Some(next)) => next.end != answered.end,
-                _ => true,
-            };
-            state.handing_over = may;
         });
-        may
     }
 
     /// Returns the time that the oldest request has waited beyond its [`transfer_time`]; `None` if there is none.
@@ -171,12 +143,11 @@ impl Stream for Outgoing {
             let mut state = this.window.state.lock();
             state.waker = Some(context.waker().clone());
             let bytes: usize = state.unanswered.iter().map(|sent| sent.bytes).sum();
-            let full = state.handing_over || state.unanswered.len() >= WINDOW || bytes >= WINDOW_BYTES;
+            let full = state.unanswered.len() >= WINDOW || bytes >= WINDOW_BYTES;
             let Some(input) = &mut state.input else { return Poll::Ready(None) };
             if full {
                 return Poll::Pending;
             }
-            // With the lock held, because openraft queues a request in the poll that yields it.
             let request = loop {
                 match ready!(input.poll_next_unpin(context)) {
                     Some(request) if request.entries.is_empty() && this.has_begun && !this.sends_commits => {}
@@ -184,9 +155,8 @@ impl Stream for Outgoing {
                     None => return Poll::Ready(None),
                 }
             };
-            let end = request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id));
             let bytes = request.entries.iter().map(command_len).sum();
-            state.unanswered.push_back(Sent { at: Instant::now(), end, bytes });
+            state.unanswered.push_back(Sent { at: Instant::now(), bytes });
             request
         };
         this.has_begun = true;
@@ -210,15 +180,11 @@ where
     futures::stream::unfold(state, |state| async move {
         let (mut replies, closing, overdue) = state?;
         let window = &closing.0;
-        window.asked();
         let result = loop {
             match timeout(overdue.timeout / 4, replies.next()).await {
                 Ok(Some(Ok(reply))) => {
-                    let result: Appended = read_reply(&reply);
-                    let may = window.answered();
-                    if may || !matches!(&result, Ok(Ok(_))) {
-                        break result;
-                    }
+                    window.answered();
+                    break read_appended(&reply);
                 }
                 Ok(Some(Err(status))) => break Err(failed(&status)),
                 Ok(None) => return None,
@@ -243,7 +209,8 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
-    use super::super::super::raft::{Command, LeaderId, encode};
+    use super::super::super::raft::{Command, LeaderId, LogId, encode};
+    use super::super::wire::StreamReply;
     use super::*;
 
     fn id(index: u64) -> LogId {
@@ -288,7 +255,7 @@ mod tests {
         }
 
         fn reply(&self, end: u64) {
-            let result: StreamAppendResult<Types> = Ok(Some(id(end)));
+            let result: StreamReply = Ok(Some(id(end)));
             let reply = proto::RaftReply { payload: encode(&result).unwrap(), error: String::new() };
             self.replies.send(Ok(reply)).unwrap();
         }
@@ -296,17 +263,6 @@ mod tests {
         fn answer(&mut self) -> Option<LogId> {
             self.incoming.next().now_or_never().flatten().and_then(|result| result.unwrap().unwrap())
         }
-    }
-
-    #[tokio::test]
-    async fn an_answer_does_not_count_for_a_younger_request_with_the_same_end() {
-        let mut line = line();
-        line.sent(request(4, Some(5)));
-        line.sent(request(5, None));
-        line.reply(5);
-        assert_eq!(line.answer(), None, "only the older request was answered");
-        line.reply(5);
-        assert_eq!(line.answer(), Some(id(5)));
     }
 
     #[tokio::test]
@@ -332,18 +288,6 @@ mod tests {
         assert_eq!(line.answer(), Some(id(5)));
         line.reply(6);
         assert_eq!(line.answer(), Some(id(6)));
-    }
-
-    #[tokio::test]
-    async fn nothing_is_taken_while_an_answer_is_handed_over() {
-        let mut line = line();
-        line.sent(request(4, Some(5)));
-        line.reply(5);
-        assert_eq!(line.answer(), Some(id(5)));
-        line.requests.send(request(5, None)).unwrap();
-        assert!(line.outgoing.next().now_or_never().is_none(), "openraft has not processed the answer yet");
-        assert_eq!(line.answer(), None);
-        assert!(line.outgoing.next().now_or_never().flatten().is_some());
     }
 
     #[tokio::test]

@@ -10,9 +10,7 @@ use futures::future::ready;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::errors::Fatal;
-use openraft::raft::{
-    AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use tokio::time::Instant;
 use tonic::Status;
@@ -22,6 +20,7 @@ use super::super::driver::{Snapshot, blocking};
 use super::super::group::{Group, chain};
 use super::super::raft::{Append, DecodeError, SnapshotMeta, Types, Vote, decode, decode_append, encode};
 use super::super::snapshot::{Receiver, meta_of};
+use super::wire::{HeartbeatReply, StreamReply, decode_vote_request};
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 use crate::types::StoreError;
 
@@ -50,13 +49,14 @@ pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -
         KIND_APPEND => {
             let request = decode_append(&request.payload).map_err(|error| malformed(&error))?;
             let response = raft.append_entries(request).await.map_err(|error| stopped(&error))?;
-            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            if !matches!(response, Err(AppendError::HigherVote(_))) {
                 group.heard.note();
             }
-            reply(&response)
+            reply(&HeartbeatReply::from(response))
         }
         KIND_VOTE => {
-            let request: VoteRequest<Types> = decode(&request.payload).map_err(|error| malformed(&error))?;
+            let own = group.vote().await.map_err(|error| stopped(&error))?;
+            let request = decode_vote_request(&request.payload, own).map_err(|error| malformed(&error))?;
             reply(&raft.vote(request).await.map_err(|error| stopped(&error))?)
         }
         KIND_PRE_VOTE => {
@@ -82,8 +82,9 @@ pub(in super::super) async fn append<S>(
 where
     S: Stream<Item = Result<proto::RaftRequest, Status>> + Send + Unpin + 'static,
 {
-    // A leader without an answer sends its entries again on a new stream. The engine's queue keeps those of the former one.
-    group.raft.with_raft_state(|_| ()).await.map_err(|error| stopped(&error))?;
+    // A leader without an answer sends its entries again on a new stream. The engine's queue keeps those of the former one, so
+    // this waits until it is worked off.
+    group.vote().await.map_err(|error| stopped(&error))?;
     let (id, to) = (first.group, first.to);
     let first = decode_append(&first.payload).map_err(|error| malformed(&error))?;
     let rest = rest.map(move |request| decode_next(request, id, to)).take_while(|request| ready(request.is_some()));
@@ -97,12 +98,12 @@ where
     let output = group.raft.stream_append(input.boxed());
     // Not the group: the state store is closed when nobody uses it, and the stream ends only with its connection.
     let heard = Arc::clone(&group.heard);
-    let answer = move |result: Result<StreamAppendResult<Types>, Fatal<Types>>| {
+    let answer = move |result: Result<AppendResult<Types>, Fatal<Types>>| {
         let result = result.map_err(|fatal| stopped(&fatal))?;
-        if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
             heard.note();
         }
-        reply(&result)
+        reply::<StreamReply>(&result.map_err(Into::into))
     };
     // The answers wait, and not the requests: unread ones would use up the window of the connection, which the other groups share.
     let backlog = Arc::clone(&group.backlog);

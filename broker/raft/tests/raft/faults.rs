@@ -173,6 +173,26 @@ async fn a_peer_that_is_not_reached_is_tried_at_intervals() {
     cluster.assert_no_fatal();
 }
 
+/// openraft sends no further heartbeat to a peer while one is under way.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_heartbeat_that_hangs_does_not_hold_up_the_next_ones() {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    let leader = cluster.leader(GROUP).await;
+    let follower = 1 + leader % 3;
+    // A busy machine may have changed the leader, and only a leader has lags.
+    let is_silent = || {
+        let status =
+            cluster.nodes.values().map(|node| node.cluster.status(GROUP)).find(|status| !status.lag.is_empty());
+        status.map(|status| status.silent.iter().any(|node| node.get() == follower))
+    };
+    eventually("the follower answers", || is_silent() == Some(false)).await;
+    cluster.net.silent.write().insert(follower);
+    eventually("the follower is silent", || is_silent() == Some(true)).await;
+    cluster.net.silent.write().clear();
+    eventually("the follower answers again", || is_silent() == Some(false)).await;
+    cluster.stop_all().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_lone_leader_confirms_nothing_and_acknowledges_nothing() {
     let cluster = TestCluster::formed(quiet()).await;

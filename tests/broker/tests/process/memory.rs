@@ -68,6 +68,16 @@ async fn sockets(address: &str, count: usize, bytes: &[u8]) -> Result<Vec<TcpStr
     Ok(sockets)
 }
 
+/// A dependency once took 28 MiB for tables that nothing read (docs/adr/0051-openraft-release.md).
+#[tokio::test]
+async fn a_broker_without_clients_has_allocated_little() -> Result<()> {
+    let folder = folder().await?;
+    let local = Local::start(&manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
+    let allocated = memory(local.pid(0)?, "RssAnon:")?;
+    assert!(allocated < 20 << 20, "{} KiB", allocated >> 10);
+    local.stop().await
+}
+
 #[tokio::test]
 async fn clients_that_are_not_admitted_cannot_fill_the_memory() -> Result<()> {
     let folder = folder().await?;

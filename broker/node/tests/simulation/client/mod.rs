@@ -157,6 +157,11 @@ impl Client {
         self.session.is_some() && self.request.is_none() && is_done
     }
 
+    /// Returns the ordinal of the machine to which it is connected.
+    pub(crate) fn node(&self) -> Option<usize> {
+        self.connection.as_ref().map(|connection| connection.node)
+    }
+
     /// Returns whether its messages are large enough to meet a limit.
     fn may_be_refused(&self) -> bool {
         *self.payload_bytes.end() > 0

@@ -32,9 +32,11 @@ const ATTACKS: [Attack; 7] = [
 const INTERVAL: Duration = Duration::from_millis(6);
 /// Shortest attack. It takes much more memory than a broker may keep.
 const SHORTEST: Duration = Duration::from_secs(15);
-/// Bytes beyond 10 % that a broker may keep in a short run, which has no time for [`use_fixed_buffers`].
+/// Bytes beyond 10 % that a broker may keep in a short run, which has no time for [`warm_up`].
 const MEMORY_SLACK: u64 = 8 << 20;
-/// Connections after which the Raft groups of all shards have gone through their queues once.
+/// The same in a long run. A broker without clients has allocated less than 8 MiB, so 10 % are less than its allocator keeps.
+const MEMORY_SLACK_WHEN_WARM: u64 = 3 << 20;
+/// Connections before a long run.
 const ORDINARY_CONNECTIONS: usize = 12_000;
 /// Time within which the broker closes each of these connections.
 const CLOSED_AFTER: Duration = Duration::from_secs(30);
@@ -44,9 +46,8 @@ fn resident(pid: u32) -> Result<u64> {
     memory(pid, "RssAnon:")
 }
 
-/// Connects ordinary clients, one after the other. openraft allocates about 1 MiB of ring buffers for each group at its start,
-/// and their pages become resident only with use.
-async fn use_fixed_buffers(address: &str) -> Result<()> {
+/// Connects ordinary clients, one after the other, so that the broker has the buffers that it keeps in ordinary service.
+async fn warm_up(address: &str) -> Result<()> {
     for number in 0..ORDINARY_CONNECTIONS {
         Client::admitted(address, &Options::nobody(&format!("ordinary-{number}"))).await?.0.leave().await?;
     }
@@ -91,7 +92,7 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
     let is_long = time > SHORTEST;
     if is_long {
         // The calm time is long enough for the broker to release what these clients have left.
-        use_fixed_buffers(&local.address(0)).await?;
+        warm_up(&local.address(0)).await?;
     }
     let mut probe = Probe::start(local.address(0))?;
     if is_long {
@@ -115,7 +116,7 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
         // A long run is for the figure after a minute.
         sleep(RETURNED_AFTER.saturating_sub(end.elapsed())).await;
     }
-    let most = before + before / 10 + if is_long { 0 } else { MEMORY_SLACK };
+    let most = before + before / 10 + if is_long { MEMORY_SLACK_WHEN_WARM } else { MEMORY_SLACK };
     let is_returned = async || resident(pid).ok().filter(|now| *now <= most);
     let returned =
         wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(end.elapsed()), is_returned).await;
