@@ -48,7 +48,9 @@ async fn a_fast_client_is_slowed_down_and_a_banned_one_is_kept_out_without_a_res
     assert!(Client::open(&address, &elsewhere).await.is_err(), "a banned address gets no answer");
     assert_eq!(calm.publish("a", "x").await?, ReasonCode::NoMatchingSubscribers);
     let counted = "mqtt_broker_connections_rejected_total{reason=\"banned\"} 2";
-    assert!(local.metrics(0).await?.lines().any(|line| line == counted));
+    // The broker closes the socket of a banned address before it counts it.
+    let is_counted = async || local.metrics(0).await.ok()?.lines().any(|line| line == counted).then_some(());
+    wait::until("both refusals are counted", SOON, is_counted).await?;
     let log = std::fs::read_to_string(local.config(0).with_file_name("log"))?;
     assert!(log.contains("client id \"loud\" is banned: \"too loud\""), "{log}");
 
