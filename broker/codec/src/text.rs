@@ -10,6 +10,7 @@ use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
 use bytes::Bytes;
+use bytestring::ByteString;
 
 /// Reason why bytes are no MQTT string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +31,7 @@ pub enum TextError {
 /// Decoded text keeps the whole read buffer alive. Text that outlives its packet, such as a client id or a stored
 /// topic, should be [`MqttStr::detached`].
 #[derive(Clone, Default)]
-pub struct MqttStr(Bytes);
+pub struct MqttStr(ByteString);
 
 impl MqttStr {
     /// Longest text in bytes.
@@ -42,12 +43,9 @@ impl MqttStr {
     /// Fails if the bytes are not well-formed UTF-8, contain U+0000 or are longer than [`MqttStr::MAX_LEN`].
     #[inline]
     pub fn from_utf8(bytes: Bytes) -> Result<Self, TextError> {
-        // Nearly all text is ASCII, for which one pass is enough. Without an early exit it compares many bytes at a time.
-        let is_plain = bytes.iter().fold(true, |all, byte| all & matches!(byte, 1..=0x7f));
-        if !is_plain || bytes.len() > Self::MAX_LEN {
-            check(std::str::from_utf8(&bytes).map_err(|_| TextError::NotUtf8)?)?;
-        }
-        Ok(Self(bytes))
+        let text = ByteString::try_from(bytes).map_err(|_| TextError::NotUtf8)?;
+        check(&text)?;
+        Ok(Self(text))
     }
 
     /// Checks the text and copies it.
@@ -56,17 +54,19 @@ impl MqttStr {
     /// Fails if the text contains U+0000 or is longer than [`MqttStr::MAX_LEN`].
     pub fn new(text: &str) -> Result<Self, TextError> {
         check(text)?;
-        Ok(Self(Bytes::copy_from_slice(text.as_bytes())))
+        Ok(Self(text.into()))
     }
 
-    /// Returns the text. Validates the bytes again; [`MqttStr::as_bytes`] costs nothing.
+    /// Returns the text.
+    #[inline]
     pub fn as_str(&self) -> &str {
-        std::str::from_utf8(&self.0).unwrap_or_default()
+        &self.0
     }
 
     /// Returns the bytes of the text.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
-        &self.0
+        self.0.as_bytes()
     }
 
     /// Returns the length in bytes.
@@ -82,12 +82,12 @@ impl MqttStr {
     /// Returns a copy with its own allocation, which keeps no read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
-        Self(Bytes::copy_from_slice(&self.0))
+        Self(self.as_str().into())
     }
 
     /// Returns the shared bytes.
     pub fn into_bytes(self) -> Bytes {
-        self.0
+        self.0.into_bytes()
     }
 }
 
@@ -95,10 +95,16 @@ fn check(text: &str) -> Result<(), TextError> {
     if text.len() > MqttStr::MAX_LEN {
         return Err(TextError::TooLong);
     }
-    if text.as_bytes().contains(&0) {
+    if has_null(text) {
         return Err(TextError::Null);
     }
     Ok(())
+}
+
+/// Returns whether the text contains U+0000.
+pub(crate) fn has_null(text: &str) -> bool {
+    // Without an early exit the compiler compares many bytes at a time.
+    text.bytes().fold(false, |found, byte| found | matches!(byte, 0))
 }
 
 impl Deref for MqttStr {
@@ -134,7 +140,7 @@ impl TryFrom<String> for MqttStr {
 
     fn try_from(text: String) -> Result<Self, TextError> {
         check(&text)?;
-        Ok(Self(Bytes::from(text)))
+        Ok(Self(text.into()))
     }
 }
 

@@ -3,6 +3,8 @@
 //! The decoder checks every topic of every packet. Topics from other sources, such as access rules, are checked with
 //! the same functions. Matching is not part of the codec.
 
+use crate::text::has_null;
+
 /// Reason why a text is no topic name or topic filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -82,7 +84,7 @@ fn check_text(text: &str) -> Result<(), Error> {
     if text.len() > usize::from(u16::MAX) {
         return Err(Error::TooLong);
     }
-    if text.as_bytes().contains(&0) {
+    if has_null(text) {
         return Err(Error::Null);
     }
     Ok(())

@@ -141,6 +141,7 @@ pub(crate) trait Sink {
 }
 
 impl Sink for BytesMut {
+    #[inline]
     fn raw(&mut self, bytes: &[u8]) {
         self.put_slice(bytes);
     }

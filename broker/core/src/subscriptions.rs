@@ -1,10 +1,9 @@
 //! Subscriptions of many sessions: options, one delivery per session, and the counts that become routes. Used by shards
 //! and by nodes with transient sessions.
 
-use std::collections::BTreeMap;
-
 use covey_codec::QoS;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::topic::{Name, Tree};
 
@@ -42,25 +41,68 @@ pub struct Match {
     pub identifiers: Vec<u32>,
 }
 
-impl Match {
-    /// Adds a matching subscription.
-    pub fn add(&mut self, options: Options) {
-        self.qos = self.qos.max(options.qos);
-        self.retain_as_published |= options.retain_as_published;
-        self.identifiers.extend(options.identifier);
+impl From<Options> for Match {
+    fn from(Options { qos, retain_as_published, identifier, .. }: Options) -> Self {
+        Self { qos, retain_as_published, identifiers: identifier.map_or_else(Vec::new, |only| vec![only]) }
     }
 }
 
-/// Returns the sessions with a subscription that matches the topic name, each once. `is_own` tells whether a session is
-/// the publisher's, for No Local.
-pub fn matching<K: Copy + Ord>(tree: &Tree<K, Options>, name: &Name, is_own: impl Fn(K) -> bool) -> BTreeMap<K, Match> {
-    let mut matches: BTreeMap<K, Match> = BTreeMap::new();
-    tree.matches(name, |session, options| {
-        if !(options.no_local && is_own(*session)) {
-            matches.entry(*session).or_default().add(*options);
+impl Match {
+    /// Adds further matching subscriptions.
+    fn append(&mut self, other: &mut Self) {
+        self.qos = self.qos.max(other.qos);
+        self.retain_as_published |= other.retain_as_published;
+        self.identifiers.append(&mut other.identifiers);
+    }
+}
+
+/// Receivers of a message with what each has matched, in ascending order and each once. Most messages have few.
+pub type Matches<K, V = Match> = SmallVec<[(K, V); 2]>;
+
+/// Matches of single filters that are collected before they are merged for the first time.
+const UNMERGED: usize = 1024;
+
+/// Returns the keys with a filter that matches the name. `select` turns the value of a filter into a match or skips it, and `add` merges a
+/// later match of a key into its first one.
+pub(crate) fn receivers<K: Copy + Ord, T, V>(
+    tree: &Tree<K, T>,
+    name: &Name<impl AsRef<str>>,
+    select: impl Fn(K, &T) -> Option<V>,
+    add: impl Fn(&mut V, &mut V),
+) -> Matches<K, V> {
+    let (mut matches, mut most) = (Matches::new(), UNMERGED);
+    tree.matches(name, |key, value| {
+        let Some(matched) = select(*key, value) else { return };
+        matches.push((*key, matched));
+        // One receiver can have thousands of matching filters, and memory must grow only with the receivers.
+        if matches.len() >= most {
+            merge(&mut matches, &add);
+            most = most.max(2 * matches.len());
         }
     });
+    merge(&mut matches, &add);
     matches
+}
+
+/// Sorts the matches of single filters, and merges those of the same receiver into its first one.
+fn merge<K: Copy + Ord, V>(matches: &mut Matches<K, V>, add: impl Fn(&mut V, &mut V)) {
+    if matches.is_sorted_by(|(one, _), (next, _)| one < next) {
+        return;
+    }
+    // Stable, since the order of subscription identifiers is part of the rows of a shard.
+    matches.sort_by_key(|(receiver, _)| *receiver);
+    matches.dedup_by(|(receiver, later), (kept, first)| (receiver == kept).then(|| add(first, later)).is_some());
+}
+
+/// Returns the sessions with a subscription that matches the topic name. `is_own` tells whether a session is the publisher's, for
+/// No Local.
+pub fn matching<K: Copy + Ord>(
+    tree: &Tree<K, Options>,
+    name: &Name<impl AsRef<str>>,
+    is_own: impl Fn(K) -> bool,
+) -> Matches<K> {
+    let select = |session, options: &Options| (!(options.no_local && is_own(session))).then(|| Match::from(*options));
+    receivers(tree, name, select, Match::append)
 }
 
 /// Subscriptions with the same filter, counted by QoS.
@@ -103,6 +145,8 @@ impl QosCounts {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -135,6 +179,8 @@ mod tests {
                 list.insert((session, which), options);
             }
             let matches = matching(&tree, &name, |session| session == own);
+            prop_assert!(matches.is_sorted_by(|(one, _), (next, _)| one < next));
+            let matches = BTreeMap::from_iter(matches);
             for session in 0..3 {
                 let counts = |which: &usize, options: &Options| {
                     FILTERS[*which].parse::<Filter>().unwrap().matches(&name) && !(options.no_local && session == own)
@@ -175,5 +221,24 @@ mod tests {
                 prop_assert_eq!(counts.highest(), list.iter().max().copied());
             }
         }
+    }
+
+    #[test]
+    fn a_match_takes_memory_for_its_sessions_and_not_for_each_of_their_filters() {
+        let (mut tree, name) = (Tree::new(), Name::borrowed("a/a/a/a/a/a/a/a/a").unwrap());
+        for number in 0..512_u32 {
+            let levels: Vec<_> = (0..9).map(|level| if number >> level & 1 == 0 { "a" } else { "+" }).collect();
+            let options =
+                Options { qos: QoS::AtMostOnce, no_local: false, retain_as_published: false, identifier: Some(number) };
+            for session in 0..20 {
+                tree.insert(&levels.join("/").parse().unwrap(), session, options);
+            }
+        }
+        let mut visited = Vec::new();
+        tree.matches(&name, |session, options| visited.extend(options.identifier.filter(|_| *session == 0)));
+        let matches = matching(&tree, &name, |_| false);
+        assert!(matches.iter().map(|(session, _)| *session).eq(0..20));
+        assert!(matches.iter().all(|(_, matched)| matched.identifiers == visited), "in the order of the tree");
+        assert!(matches.capacity() <= UNMERGED, "{}", matches.capacity());
     }
 }

@@ -287,7 +287,7 @@ impl Principal {
 
     /// Decides whether the user may publish to the topic. An invalid topic name is denied.
     pub fn may_publish(&self, client_id: &str, topic: &str, qos: QoS, retain: bool) -> Decision {
-        let decision = topic.parse::<Name>().map_or(Decision::NoMatch, |topic| {
+        let decision = Name::borrowed(topic).map_or(Decision::NoMatch, |topic| {
             self.decide(|rules| rules.decide_publish(self.identity(client_id), &topic, qos, retain))
         });
         self.count(Action::Publish, decision)

@@ -139,7 +139,13 @@ impl Rules {
     }
 
     /// Returns whether the message may be published.
-    pub fn decide_publish(&self, identity: Identity<'_>, topic: &Name, qos: QoS, retain: bool) -> Decision {
+    pub fn decide_publish(
+        &self,
+        identity: Identity<'_>,
+        topic: &Name<impl AsRef<str>>,
+        qos: QoS,
+        retain: bool,
+    ) -> Decision {
         self.decide(|rule| {
             rule.publish
                 && rule.max_qos.is_none_or(|max| qos <= max)

@@ -15,7 +15,7 @@ fn a_former_leaders_late_word_is_void() {
     assert_eq!(routes(&mut state, 10, "a/b", Some(QoS::AtLeastOnce)), Answer::Done);
     state.apply(11, Command::FenceShard { shard: ShardId::new(1), order: 20 }, &mut Stored::new());
     assert_eq!(routes(&mut state, 19, "a/b", None), Answer::Refused);
-    assert_eq!(state.matches(&"a/b".parse().unwrap()), BTreeMap::from([(ShardId::new(1), QoS::AtLeastOnce)]));
+    assert_eq!(state.matches(&"a/b".parse().unwrap())[..], [(ShardId::new(1), QoS::AtLeastOnce)]);
     assert_eq!(routes(&mut state, 20, "a/b", None), Answer::Done);
     assert!(state.matches(&"a/b".parse().unwrap()).is_empty());
 }

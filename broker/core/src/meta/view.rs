@@ -1,11 +1,10 @@
 //! Read access to the state of the meta group.
 
-use std::collections::BTreeMap;
-
 use covey_codec::QoS;
 use covey_types::{NodeId, Ordinal, ShardId};
 
 use super::{Header, Member, MetaState};
+use crate::subscriptions::{Matches, receivers};
 use crate::topic::Name;
 
 /// Bytes that the row of a route or of a member takes on disk at most, besides a filter.
@@ -55,13 +54,8 @@ impl MetaState {
 
     /// Returns the shards with a subscription that matches the name, each with its highest QoS over all matching
     /// filters.
-    pub fn matches(&self, name: &Name) -> BTreeMap<ShardId, QoS> {
-        let mut shards = BTreeMap::new();
-        self.tree.matches(name, |shard, qos| {
-            let highest = shards.entry(*shard).or_insert(*qos);
-            *highest = (*highest).max(*qos);
-        });
-        shards
+    pub fn matches(&self, name: &Name<impl AsRef<str>>) -> Matches<ShardId, QoS> {
+        receivers(&self.tree, name, |_, qos| Some(*qos), |highest, qos| *highest = (*highest).max(*qos))
     }
 
     /// Routes of one shard: filters with their highest QoS.

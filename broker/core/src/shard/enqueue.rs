@@ -1,8 +1,6 @@
 //! Messages into inboxes: deduplicated by sender number and by exactly-once key, and bounded by the limits of the
 //! inbox.
 
-use std::collections::BTreeMap;
-
 use covey_codec::QoS;
 use covey_types::OwnerEpoch;
 use serde::{Deserialize, Serialize};
@@ -12,7 +10,7 @@ use super::command::{Enqueue, Outcome, Publication, SenderSeq};
 use super::session::{SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
-use crate::subscriptions::{self, Match};
+use crate::subscriptions::{self, Match, Matches};
 use crate::topic::{Name, SplitName};
 
 /// Format level from which a shard applies [`Operation::Refuse`](super::Operation::Refuse), and forgets the number of a QoS 2 publish
@@ -128,21 +126,21 @@ impl ShardState {
     }
 
     /// Returns the sessions and shares with a match at QoS 1 or 2, each once.
-    fn matching(&self, message: &Publication) -> BTreeMap<SessionId, Match> {
-        let Ok(name) = message.topic.parse::<Name>() else { return BTreeMap::new() };
+    fn matching(&self, message: &Publication) -> Matches<SessionId> {
+        let Ok(name) = Name::borrowed(&message.topic) else { return Matches::new() };
         let mut matches = self.subscribers(&name, message.publisher.as_deref());
         // QoS 0 is not logged: those subscriptions are served by `qos0_matches`.
-        matches.retain(|_, matched| matched.qos.min(message.qos) > QoS::AtMostOnce);
+        matches.retain(|(_, matched)| matched.qos.min(message.qos) > QoS::AtMostOnce);
         matches
     }
 
     /// Notes a message with the retain flag for those of its sessions that still await retained messages.
-    fn note_live_copies(&mut self, message: &Publication, matches: &BTreeMap<SessionId, Match>) {
+    fn note_live_copies(&mut self, message: &Publication, matches: &Matches<SessionId>) {
         if let Some(index) = message.retained_index
-            && let Ok(name) = message.topic.parse::<Name>()
+            && let Ok(name) = Name::borrowed(&message.topic)
         {
             let name = SplitName::new(&name);
-            for id in matches.keys() {
+            for (id, _) in matches {
                 self.note_live_copy(*id, &name, index);
             }
         }
@@ -153,7 +151,7 @@ impl ShardState {
     fn store(
         &mut self,
         message: Publication,
-        matches: BTreeMap<SessionId, Match>,
+        matches: Matches<SessionId>,
         is_retained: bool,
         rows: &mut dyn Rows,
     ) -> u32 {
@@ -221,12 +219,10 @@ impl ShardState {
         let mut missed = 0;
         for message in messages {
             if live.is_newer(&message.topic, message.retained_index) {
-                let mut matched = Match::default();
-                matched.add(options);
                 // [MQTT-3.3.1-8] of MQTT 3.1.1: a retained message for a new subscription is sent with the retain flag.
-                matched.retain_as_published = true;
+                let matched = Match { retain_as_published: true, ..options.into() };
                 let message = Publication { retain: true, ..message };
-                missed += u64::from(self.store(message, BTreeMap::from([(id, matched)]), true, rows) == 0);
+                missed += u64::from(self.store(message, Matches::from_iter([(id, matched)]), true, rows) == 0);
             }
         }
         if missed > 0 {
@@ -245,7 +241,7 @@ impl ShardState {
         receivers: Qos0Receivers,
         mut visit: impl FnMut(SessionId, bool, &[u32]),
     ) {
-        let Ok(name) = topic.parse::<Name>() else { return };
+        let Ok(name) = Name::borrowed(topic) else { return };
         for (id, matched) in self.subscribers(&name, publisher) {
             if !self.is_offline(id) && (receivers == Qos0Receivers::All || matched.qos == QoS::AtMostOnce) {
                 visit(id, matched.retain_as_published, &matched.identifiers);
@@ -254,11 +250,9 @@ impl ShardState {
     }
 
     /// Returns the sessions and shares with a matching subscription. `publisher` is the client id for No Local.
-    fn subscribers(&self, name: &Name, publisher: Option<&str>) -> BTreeMap<SessionId, Match> {
+    fn subscribers(&self, name: &Name<&str>, publisher: Option<&str>) -> Matches<SessionId> {
         let mut matches = subscriptions::matching(&self.tree, name, |id| self.is_of(id, publisher));
-        for ended in self.discarded_subscriptions.keys() {
-            matches.remove(ended);
-        }
+        matches.retain(|(id, _)| !self.discarded_subscriptions.contains_key(id));
         matches
     }
 

@@ -79,7 +79,7 @@ impl ShardState {
     /// Counts the steps of the match of a message, and the subscriptions that it finds. A retained one that is queued for a connected
     /// session is also compared with each of its subscriptions that awaits retained messages.
     fn matching_work(&self, message: &Publication) -> usize {
-        let Ok(name) = message.topic.parse::<Name>() else { return 0 };
+        let Ok(name) = Name::borrowed(&message.topic) else { return 0 };
         let (mut matches, mut awaiting) = (0, BTreeMap::new());
         let steps = self.tree.matches(&name, |id, options| {
             matches += 1;

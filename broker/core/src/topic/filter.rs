@@ -16,29 +16,29 @@ use super::{Error, Name, levels, strip_level};
 #[serde(try_from = "String", into = "String")]
 pub struct Filter(MqttStr);
 
-/// A name for matches with many filters. It can have 65,535 bytes or levels, and is split and checked once, on first use.
+/// A name for matches with many filters. It can have 65,535 bytes or levels, and is split once, on first use.
 #[derive(Debug)]
 pub struct SplitName<'a> {
-    name: &'a Name,
-    text: OnceCell<&'a str>,
+    text: &'a str,
+    is_reserved: bool,
     levels: OnceCell<Vec<&'a [u8]>>,
 }
 
 impl<'a> SplitName<'a> {
     /// Wraps the name.
-    pub fn new(name: &'a Name) -> Self {
-        Self { name, text: OnceCell::new(), levels: OnceCell::new() }
+    pub fn new(name: &'a Name<impl AsRef<str>>) -> Self {
+        Self { text: name.as_str(), is_reserved: name.is_reserved(), levels: OnceCell::new() }
     }
 
     /// Returns the name as text.
     pub fn as_str(&self) -> &'a str {
-        self.text.get_or_init(|| self.name.as_str())
+        self.text
     }
 
     /// Returns whether a filter matches the name. It takes the bytes of a [`Filter`], so that stored texts need no check.
     pub fn is_matched_by(&self, filter: &[u8]) -> bool {
-        let levels = self.levels.get_or_init(|| self.name.levels().collect());
-        matches_levels(filter, self.name.is_reserved(), levels.iter().copied())
+        let levels = self.levels.get_or_init(|| levels(self.text.as_bytes()).collect());
+        matches_levels(filter, self.is_reserved, levels.iter().copied())
     }
 }
 
@@ -71,7 +71,7 @@ impl Filter {
         Ok(Self(text))
     }
 
-    /// Returns the filter as text. Takes one pass over the bytes.
+    /// Returns the filter as text.
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
@@ -92,7 +92,7 @@ impl Filter {
     }
 
     /// Returns whether the filter matches the name (section 4.7).
-    pub fn matches(&self, name: &Name) -> bool {
+    pub fn matches(&self, name: &Name<impl AsRef<str>>) -> bool {
         matches_levels(self.as_bytes(), name.is_reserved(), name.levels())
     }
 

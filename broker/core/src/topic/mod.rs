@@ -43,10 +43,20 @@ pub enum Error {
     Shared,
 }
 
-/// A topic name: the topic of a PUBLISH.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Name(MqttStr);
+/// A topic name: the topic of a PUBLISH. A `Name<&str>` borrows its text, which suffices for a match.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name<T = MqttStr>(T);
+
+impl<'a> Name<&'a str> {
+    /// Checks and borrows a text.
+    ///
+    /// # Errors
+    /// Returns [`Error`] for a text that is not a topic name.
+    pub fn borrowed(text: &'a str) -> Result<Self, Error> {
+        check_name(text)?;
+        Ok(Self(text))
+    }
+}
 
 impl Name {
     /// Checks and wraps a text. The bytes are shared, not copied.
@@ -58,14 +68,21 @@ impl Name {
         Ok(Self(text))
     }
 
-    /// Returns the name as text. Takes one pass over the bytes.
+    /// Returns the shared text.
+    pub fn into_inner(self) -> MqttStr {
+        self.0
+    }
+}
+
+impl<T: AsRef<str>> Name<T> {
+    /// Returns the name as text.
     pub fn as_str(&self) -> &str {
-        self.0.as_str()
+        self.0.as_ref()
     }
 
     /// Returns the bytes of the name.
     pub fn as_bytes(&self) -> &[u8] {
-        self.0.as_bytes()
+        self.as_str().as_bytes()
     }
 
     /// Levels of the name: at least one; a level may be empty.
@@ -77,11 +94,6 @@ impl Name {
     /// ([MQTT-4.7.2-1]).
     pub fn is_reserved(&self) -> bool {
         self.as_bytes().first() == Some(&b'$')
-    }
-
-    /// Returns the shared text.
-    pub fn into_inner(self) -> MqttStr {
-        self.0
     }
 }
 

@@ -6,11 +6,11 @@
 //!                                                      | no: the match is dropped and the caller keeps the PUBLISH
 //! ```
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_codec::QoS;
 use covey_core::shard::Publication;
+use covey_core::subscriptions::Matches;
 use covey_core::topic::Name;
 use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Message;
@@ -71,7 +71,7 @@ impl Fill {
 
 /// The shards and the other nodes that want a message, each with its highest QoS.
 struct Receivers {
-    shards: BTreeMap<ShardId, QoS>,
+    shards: Matches<ShardId, QoS>,
     peers: Vec<(Arc<Outgoing>, QoS)>,
 }
 
@@ -108,8 +108,9 @@ impl Router {
 
     /// Returns whether a durable session is to get a message of this topic and QoS from its queue.
     pub(crate) fn must_store(&self, topic: &str, qos: QoS) -> bool {
-        let Ok(name) = topic.parse::<Name>() else { return false };
-        qos > QoS::AtMostOnce && self.meta.state.read().matches(&name).values().any(|wanted| *wanted > QoS::AtMostOnce)
+        let Ok(name) = Name::borrowed(topic) else { return false };
+        qos > QoS::AtMostOnce
+            && self.meta.state.read().matches(&name).iter().any(|(_, wanted)| *wanted > QoS::AtMostOnce)
     }
 
     /// Returns a full window for which the message would have to wait; `None` if there is none, or no lease to tell.
@@ -120,7 +121,7 @@ impl Router {
         if message.qos == QoS::AtMostOnce || !is_any_full() {
             return None;
         }
-        match self.receivers(&Name::new(message.topic.clone()).ok()?, message.qos, Fill::Window, epoch) {
+        match self.receivers(&Name::borrowed(&message.topic).ok()?, message.qos, Fill::Window, epoch) {
             Err(Unrouted::NoRoom(window)) => Some(window),
             Ok(_) | Err(Unrouted::NoLease) => None,
         }
@@ -137,7 +138,7 @@ impl Router {
         fill: Fill,
         epoch: NodeEpoch,
     ) -> Result<PendingAck, Unrouted> {
-        let Ok(name) = message.topic.parse::<Name>() else { return Ok(PendingAck::default()) };
+        let Ok(name) = Name::borrowed(&message.topic) else { return Ok(PendingAck::default()) };
         let receivers = self.receivers(&name, message.qos, fill, epoch)?;
         let mut pending = self.send(receivers, message, attempt, epoch);
         pending.note_transient(self.sessions.deliver(&name, message));
@@ -155,7 +156,7 @@ impl Router {
         epoch: NodeEpoch,
     ) -> Result<PendingAck, Unrouted> {
         let mut pending = PendingAck::default();
-        let Ok(name) = Name::new(message.topic.clone()) else { return Ok(pending) };
+        let Ok(name) = Name::borrowed(&message.topic) else { return Ok(pending) };
         let receivers = self.receivers(&name, message.qos, Fill::Window, epoch)?;
         if !receivers.shards.is_empty() || !receivers.peers.is_empty() {
             pending = self.send(receivers, &message::publication(message, publisher), Attempt::First, epoch);
@@ -165,7 +166,13 @@ impl Router {
     }
 
     /// Returns the shards and nodes that want a message of this topic and QoS, if all of them have room for it.
-    fn receivers(&self, name: &Name, published: QoS, fill: Fill, epoch: NodeEpoch) -> Result<Receivers, Unrouted> {
+    fn receivers(
+        &self,
+        name: &Name<&str>,
+        published: QoS,
+        fill: Fill,
+        epoch: NodeEpoch,
+    ) -> Result<Receivers, Unrouted> {
         // Without a lease the routes and filters may be outdated.
         let matched = self.lease.throughout(epoch, || {
             let shards = self.meta.state.read().matches(name);
@@ -174,9 +181,9 @@ impl Router {
         let (mut shards, peers) = matched.ok_or(Unrouted::NoLease)?;
         let is_kept = |qos: QoS| qos.min(published) > QoS::AtMostOnce;
         if fill == Fill::UnqueuedWill {
-            shards.retain(|_, qos| !is_kept(*qos));
+            shards.retain(|(_, qos)| !is_kept(*qos));
         }
-        let keeping = shards.iter().filter(|(_, qos)| is_kept(**qos)).filter_map(|(id, _)| self.shards.get(id.index()));
+        let keeping = shards.iter().filter(|(_, qos)| is_kept(*qos)).filter_map(|(id, _)| self.shards.get(id.index()));
         let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
         if let Some(full) =
             keeping.map(|shard| shard.window()).chain(of_peers).find(|window| window.used() > fill.bytes())

@@ -8,6 +8,7 @@ use covey_contract::log_limited;
 use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
+use covey_core::topic::Name;
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, oneshot};
@@ -172,7 +173,7 @@ async fn in_turn<T>(turn: &Mutex<Turn>, work: impl FnOnce() -> T) -> T {
 /// Sleeps for [`RECEIPT_PATIENCE`], unless no stream is open to a node whose transient sessions subscribe to the topic. After the
 /// death of a node, all its devices would otherwise wait for a subscriber that was on it too.
 pub(crate) async fn allow_for_receipts(peers: &Peers, topic: &str) {
-    if topic.parse().is_ok_and(|name| peers.wanting(&name).iter().all(|(peer, _)| peer.is_linked())) {
+    if Name::borrowed(topic).is_ok_and(|name| peers.wanting(&name).iter().all(|(peer, _)| peer.is_linked())) {
         tokio::time::sleep(RECEIPT_PATIENCE).await;
     }
 }

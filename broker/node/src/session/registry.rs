@@ -1,12 +1,13 @@
 //! Registry of the sessions whose connections are on this node, and deliveries to them.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use covey_codec::QoS;
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Once, Publication};
-use covey_core::subscriptions::Match;
+use covey_core::subscriptions::{Match, Matches};
 use covey_core::topic::{Name, SplitName};
 use covey_mqtt::budget::Budget;
 use covey_mqtt::session::{Close, Delivery, Message};
@@ -191,11 +192,11 @@ impl Registry {
 
     /// Delivers a message of another node to the matching transient sessions and returns their number.
     pub(crate) fn deliver_from_peer(&self, message: &Publication) -> u32 {
-        message.topic.parse().map_or(0, |name| self.deliver(&name, message))
+        Name::borrowed(&message.topic).map_or(0, |name| self.deliver(&name, message))
     }
 
     /// Delivers a message with this topic name to the matching transient sessions and returns their number.
-    pub(crate) fn deliver(&self, name: &Name, message: &Publication) -> u32 {
+    pub(crate) fn deliver(&self, name: &Name<&str>, message: &Publication) -> u32 {
         let split = SplitName::new(name);
         let retained = message.retained_index.map(|index| Retained { name: &split, index, body: &message.body });
         let decode = || message::decode(&message.body, message.qos, message.retain, message.expiry);
@@ -203,7 +204,7 @@ impl Registry {
     }
 
     /// Does the same for a message that a client of this node has just published, and that is not retained.
-    pub(crate) fn deliver_at_once(&self, name: &Name, message: &Message, publisher: &str) -> u32 {
+    pub(crate) fn deliver_at_once(&self, name: &Name<&str>, message: &Message, publisher: &str) -> u32 {
         self.fan_out(name, Some(publisher), None, None, || Some(message::detached(message)))
     }
 
@@ -211,20 +212,20 @@ impl Registry {
     /// 1 for the repetition of a message that sessions here have had.
     fn fan_out(
         &self,
-        name: &Name,
+        name: &Name<&str>,
         publisher: Option<&str>,
         once: Option<&Once>,
         retained: Option<Retained<'_>>,
         copy: impl FnOnce() -> Option<Message>,
     ) -> u32 {
-        let own = publisher.and_then(|client| Some(self.sessions.lock().clients.get(client)?.connection));
-        let matches = self.filters.matches(name, |connection| own == Some(connection));
+        let matches = self.matches(name, publisher);
         // Held to the end. Otherwise another thread could skip a repetition of this message and deliver the next one before it.
         let key_lock = |once: &Once| self.key_locks.get(crc32c::crc32c(once.key.as_bytes()) as usize % KEY_LOCKS);
         let _delivering = once.and_then(key_lock).map(Mutex::lock);
         if let Some(once) = once {
             // The filters of a session that has ended match until they are swept.
-            let is_matched = matches.keys().any(|connection| self.sessions.lock().connections.contains_key(connection));
+            let is_matched =
+                matches.iter().any(|(connection, _)| self.sessions.lock().connections.contains_key(connection));
             if self.seen.lock().is_repeated(once, is_matched) {
                 return 1;
             }
@@ -246,6 +247,21 @@ impl Registry {
             }
         }
         matched
+    }
+
+    /// Returns the matching transient sessions. The publisher's is looked up only if a subscription has No Local, and not while the
+    /// filters are locked: others take the two locks in the opposite order.
+    fn matches(&self, name: &Name<&str>, publisher: Option<&str>) -> Matches<ConnectionId> {
+        let has_no_local = Cell::new(false);
+        let all = self.filters.matches(name, |_| {
+            has_no_local.set(true);
+            false
+        });
+        let publisher = publisher.filter(|_| has_no_local.get());
+        match publisher.and_then(|client| Some(self.sessions.lock().clients.get(client)?.connection)) {
+            Some(own) if all.iter().any(|(found, _)| *found == own) => self.filters.matches(name, |found| found == own),
+            _ => all,
+        }
     }
 
     fn deliver_to(&self, session: &LocalSession, delivery: Box<Delivery>, retained: Option<Retained<'_>>) {

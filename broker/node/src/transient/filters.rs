@@ -1,12 +1,12 @@
 //! Subscriptions of the transient sessions on this node, and their publication to other nodes.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
 use covey_core::capacity::Shrink as _;
-use covey_core::subscriptions::{Match, Options, QosCounts, matching, route_bytes, subscription_bytes};
+use covey_core::subscriptions::{Matches, Options, QosCounts, matching, route_bytes, subscription_bytes};
 use covey_core::topic::{Filter, Name, PATTERN_LEVELS, Tree};
 use covey_mqtt::budget::Budget;
 use covey_types::{ConnectionId, NodeEpoch};
@@ -151,7 +151,11 @@ impl Filters {
     }
 
     /// Returns the sessions that match the topic, each once. `is_own` tells the publisher's session, for No Local.
-    pub(crate) fn matches(&self, name: &Name, is_own: impl Fn(ConnectionId) -> bool) -> BTreeMap<ConnectionId, Match> {
+    pub(crate) fn matches(
+        &self,
+        name: &Name<impl AsRef<str>>,
+        is_own: impl Fn(ConnectionId) -> bool,
+    ) -> Matches<ConnectionId> {
         matching(&self.state.lock().tree, name, is_own)
     }
 }

@@ -124,7 +124,7 @@ impl Outgoing {
     }
 
     /// Returns the highest QoS at which a transient session there subscribes to the topic; `None` if none matches.
-    pub(crate) fn wants(&self, name: &Name) -> Option<QoS> {
+    pub(crate) fn wants(&self, name: &Name<impl AsRef<str>>) -> Option<QoS> {
         let mut highest = None;
         self.filters.read().0.matches(name, |(), qos| highest = highest.max(Some(*qos)));
         highest

@@ -88,7 +88,7 @@ impl Peers {
     }
 
     /// Returns the nodes with transient sessions that match the topic, each with the highest QoS.
-    pub(crate) fn wanting(&self, name: &Name) -> Vec<(Arc<Outgoing>, QoS)> {
+    pub(crate) fn wanting(&self, name: &Name<impl AsRef<str>>) -> Vec<(Arc<Outgoing>, QoS)> {
         let peers = self.others.read();
         peers.values().filter_map(|(peer, _)| peer.wants(name).map(|qos| (peer.clone(), qos))).collect()
     }

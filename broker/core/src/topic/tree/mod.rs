@@ -7,9 +7,10 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use hashbrown::HashTable;
+use smallvec::SmallVec;
 
 use super::{Filter, Name, Patterns, split_level, strip_level};
 use crate::capacity::is_sparse;
@@ -17,6 +18,11 @@ use crate::capacity::is_sparse;
 const ROOT: usize = 0;
 /// Bytes of a level whose comparison counts as one more step of a match.
 const BYTES_PER_STEP: usize = 256;
+/// Levels of a name up to which a match allocates nothing.
+const INLINE_LEVELS: usize = 8;
+/// Most children, and most bytes of a level, for which comparing with each child is cheaper than a hash.
+const COMPARED_CHILDREN: usize = 3;
+const COMPARED_BYTES: usize = 64;
 
 /// Map from filters to small maps of values. The order of visits depends only on the contents.
 #[derive(Debug, Clone)]
@@ -173,15 +179,23 @@ impl<K: Ord, V> Tree<K, V> {
 
     /// Calls `visit` for every value whose filter matches `name`. A key with several matching filters is visited once
     /// for each. Returns the steps that it took: the levels of filters that it compared with the name, long ones several times.
-    pub fn matches<'a>(&'a self, name: &Name, mut visit: impl FnMut(&'a K, &'a V)) -> usize {
+    pub fn matches<'a>(&'a self, name: &Name<impl AsRef<str>>, mut visit: impl FnMut(&'a K, &'a V)) -> usize {
         if self.is_empty() {
             return 0;
         }
-        let mut visit_all = |values: &'a BTreeMap<K, V>| values.iter().for_each(|(key, value)| visit(key, value));
+        let mut visit_all = |values: &'a BTreeMap<K, V>| {
+            if !values.is_empty() {
+                for (key, value) in values {
+                    visit(key, value);
+                }
+            }
+        };
         // Split and hashed once: thousands of nodes may look at the same level, which may be long.
-        let levels: Vec<Level<'_>> = name.levels().map(Level::new).collect();
+        let mut levels = SmallVec::<[_; INLINE_LEVELS]>::new();
+        levels.extend(name.levels().map(Level::new));
         // Each node is reached by one path of levels, so it is visited at most once.
-        let (mut open, mut steps) = (vec![(ROOT, levels.as_slice())], 0);
+        let (mut open, mut steps) = (SmallVec::<[_; INLINE_LEVELS]>::new(), 0);
+        open.push((ROOT, levels.as_slice()));
         while let Some((at, rest)) = open.pop() {
             let node = self.node(at);
             // Filters that begin with a wildcard are children of the root [MQTT-4.7.2-1].
@@ -228,16 +242,27 @@ impl<K: Ord, V> Tree<K, V> {
     /// Returns the child whose label begins with this level, which is not `+`.
     fn literal_child(&self, at: usize, level: &Level<'_>) -> Option<usize> {
         let children = Some(&self.node(at).literal).filter(|children| !children.is_empty())?;
-        let hash = *level.hash.get_or_init(|| self.hasher.hash_one(level.text));
-        let is_it =
-            |child: &Child| child.hash == hash && strip_level(&self.node(child.node).label, level.text).is_some();
-        children.find(hash, is_it).map(|child| child.node)
+        let is_it = |child: &Child| strip_level(&self.node(child.node).label, level.text).is_some();
+        let found = if children.len() <= COMPARED_CHILDREN && level.text.len() <= COMPARED_BYTES {
+            children.iter().find(|child| is_it(child))
+        } else {
+            let hash = *level.hash.get_or_init(|| self.hash(level.text));
+            children.find(hash, |child| child.hash == hash && is_it(child))
+        };
+        found.map(|child| child.node)
+    }
+
+    fn hash(&self, level: &[u8]) -> u64 {
+        // `hash_one` would also hash the length, which takes as long as a short level.
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(level);
+        hasher.finish()
     }
 
     /// Returns the hash by which the parent of a node finds it; `None` if its label begins with `+`.
     fn hash_of(&self, node: usize) -> Option<u64> {
         let (level, _) = split_level(&self.node(node).label);
-        (level != b"+").then(|| self.hasher.hash_one(level))
+        (level != b"+").then(|| self.hash(level))
     }
 
     /// Enters a node among the children of its parent, none of which begins with the same level.
