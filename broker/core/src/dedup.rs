@@ -20,7 +20,9 @@ impl Window {
     pub fn is_repeated(&mut self, number: u64, floor: u64) -> bool {
         self.floor = self.floor.max(floor);
         let repeated = number < self.floor || !self.numbers.insert(number);
-        self.numbers = self.numbers.split_off(&self.floor);
+        if self.numbers.first().is_some_and(|lowest| *lowest < self.floor) {
+            self.numbers = self.numbers.split_off(&self.floor);
+        }
         repeated
     }
 

@@ -18,7 +18,7 @@ pub mod shard;
 pub mod subscriptions;
 pub mod topic;
 
-pub use rows::{Rows, Unreadable, UnreadableEntry, encode};
+pub use rows::{Key, Rows, Unreadable, UnreadableEntry, encode};
 
 /// Node epochs and owner epochs that a recovery skips: more than its disk can have missed. The lower bits of an owner epoch choose
 /// the packet ids of shares, so they change too.

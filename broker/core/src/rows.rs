@@ -3,30 +3,34 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smallvec::SmallVec;
+
+/// Key of a row. One with up to two numbers needs no allocation, and each message has two of those.
+pub type Key = SmallVec<[u8; 17]>;
 
 /// Collects the writes of one `apply`.
 pub trait Rows {
     /// Sets the row `key`, which does not exist.
-    fn add(&mut self, key: Vec<u8>, value: Vec<u8>);
+    fn add(&mut self, key: Key, value: Vec<u8>);
     /// Sets the row `key`, replacing an earlier value.
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>);
+    fn put(&mut self, key: Key, value: Vec<u8>);
     /// Deletes the row `key`; does nothing if there is none.
-    fn delete(&mut self, key: Vec<u8>);
+    fn delete(&mut self, key: Key);
 }
 
 /// Rows in memory, for tests.
 impl Rows for std::collections::BTreeMap<Vec<u8>, Vec<u8>> {
-    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        let former = self.insert(key, value);
+    fn add(&mut self, key: Key, value: Vec<u8>) {
+        let former = self.insert(key.into_vec(), value);
         assert!(former.is_none(), "an added row existed");
     }
 
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.insert(key, value);
+    fn put(&mut self, key: Key, value: Vec<u8>) {
+        self.insert(key.into_vec(), value);
     }
 
-    fn delete(&mut self, key: Vec<u8>) {
-        self.remove(&key);
+    fn delete(&mut self, key: Key) {
+        self.remove(key.as_slice());
     }
 }
 
@@ -70,13 +74,17 @@ pub(crate) fn decode<T: DeserializeOwned>(kind: u8, bytes: &[u8]) -> Result<T, U
 
 /// Returns a key: `kind`, then each number as 8 bytes in big-endian order, so that the rows of one owner are adjacent
 /// and sorted.
-pub(crate) fn key(kind: u8, numbers: &[u64]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(1 + 8 * numbers.len());
-    key.push(kind);
-    for number in numbers {
-        key.extend_from_slice(&number.to_be_bytes());
+pub(crate) fn key(kind: u8, numbers: &[u64]) -> Key {
+    let mut key = Key::from_elem(kind, 1 + 8 * numbers.len());
+    for (place, number) in key.rchunks_exact_mut(8).rev().zip(numbers) {
+        place.copy_from_slice(&number.to_be_bytes());
     }
     key
+}
+
+/// Returns a [`key`] that ends with a text.
+pub(crate) fn key_with_text(kind: u8, numbers: &[u64], text: &str) -> Key {
+    [&key(kind, numbers), text.as_bytes()].concat().into()
 }
 
 /// Returns the `N` numbers of a key made by [`key`]; `None` if its length is not 1 + 8 `N` bytes.

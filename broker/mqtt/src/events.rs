@@ -15,6 +15,8 @@ use crate::session::{Close, Event};
 
 /// Unused slots that a queue may keep while events wait. No budget counts them.
 const SPARE_SLOTS: usize = 256;
+/// Least number of slots by which a queue grows.
+const BURST_SLOTS: usize = 28;
 
 /// Returns the two ends of an empty queue.
 pub fn channel() -> (Sender, Receiver) {
@@ -65,7 +67,13 @@ impl Shared {
 impl Sender {
     /// Queues an event, unless the queue is closed or `most` events wait. Returns whether it was queued.
     pub fn offer(&self, event: Event, most: usize) -> bool {
-        self.0.change(most, |state| state.events.push_back(event))
+        self.0.change(most, |state| {
+            // The queue begins empty for each burst, so it skips the small sizes.
+            if !state.events.is_empty() && state.events.len() == state.events.capacity() {
+                state.events.reserve(BURST_SLOTS);
+            }
+            state.events.push_back(event);
+        })
     }
 
     /// Queues [`Event::Close`] as the last event, however many wait. Only the first call has an effect.

@@ -22,15 +22,15 @@ use super::membership::{FormatLevel, Roster};
 struct RowsAdapter<'a>(&'a mut Rows);
 
 impl covey_core::Rows for RowsAdapter<'_> {
-    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn add(&mut self, key: covey_core::Key, value: Vec<u8>) {
         self.0.add(key, value);
     }
 
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn put(&mut self, key: covey_core::Key, value: Vec<u8>) {
         self.0.put(key, value);
     }
 
-    fn delete(&mut self, key: Vec<u8>) {
+    fn delete(&mut self, key: covey_core::Key) {
         self.0.delete(key);
     }
 }

@@ -30,8 +30,8 @@ pub(super) type Snapshot = openraft::type_config::alias::SnapshotOf<Types, View>
 
 /// Time after which other tasks get their turn while more entries wait.
 const TURN: Duration = Duration::from_millis(1);
-/// Most entries that are taken from openraft at a time.
-const CHUNK: usize = 1024;
+/// Most entries that are taken from openraft at a time. Room for all of them is allocated each time, also for a single one.
+const CHUNK: usize = 16;
 /// Bytes of memory that an entry of the log takes besides its command.
 const ENTRY_BYTES: u64 = 128;
 
@@ -270,7 +270,7 @@ impl RaftStateMachine<Types> for Driver {
         if self.checkpoint.as_ref().is_some_and(JoinHandle::is_finished) {
             self.finish_checkpoint().await?;
         }
-        let mut chunks = entries.ready_chunks(CHUNK);
+        let (mut chunks, mut began) = (entries.ready_chunks(CHUNK), Instant::now());
         while let Some(chunk) = chunks.next().await {
             let mut chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter();
             while chunk.len() > 0 {
@@ -283,8 +283,9 @@ impl RaftStateMachine<Types> for Driver {
                         blocking(move || shared.reload()).await?;
                     }
                 }
-                if chunk.len() > 0 {
+                if began.elapsed() >= TURN {
                     tokio::task::yield_now().await;
+                    began = Instant::now();
                 }
             }
         }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use covey_types::NodeId;
 use openraft::raft::responder::Responder;
 use openraft::raft::{AppendEntriesRequest, ClientWriteResult};
@@ -101,6 +101,8 @@ impl From<DecodeError> for std::io::Error {
 
 /// Format of entries in the log and between nodes.
 const FORMAT: u8 = 1;
+/// Bytes that are reserved for a head, a log id or an answer. Nearly all of them fit.
+const HEAD_BYTES: usize = 64;
 
 /// Kind of an entry.
 #[derive(Serialize, Deserialize)]
@@ -122,7 +124,7 @@ struct Head {
 
 /// Encodes a value with postcard.
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, DecodeError> {
-    Ok(postcard::to_stdvec(value)?.into())
+    Ok(postcard::to_extend(value, Vec::with_capacity(HEAD_BYTES))?.into())
 }
 
 /// Decodes a value that [`encode`] encoded.
@@ -130,27 +132,19 @@ pub(super) fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, De
     Ok(postcard::from_bytes(bytes)?)
 }
 
-/// Appends an encoded entry.
-fn put_entry(entry: &Entry, out: &mut Vec<u8>) -> Result<(), DecodeError> {
-    let (kind, command) = match &entry.payload {
-        EntryPayload::Blank => (Kind::Blank, None),
-        EntryPayload::Normal(command) => (Kind::Command, Some(&command.0)),
-        EntryPayload::Membership(membership) => (Kind::Membership(membership.clone()), None),
+/// Encodes the part of an entry that precedes its command.
+fn encode_head(entry: &Entry) -> Result<Vec<u8>, DecodeError> {
+    let kind = match &entry.payload {
+        EntryPayload::Blank => Kind::Blank,
+        EntryPayload::Normal(_) => Kind::Command,
+        EntryPayload::Membership(membership) => Kind::Membership(membership.clone()),
     };
-    out.push(FORMAT);
-    let mut buffer = postcard::to_extend(&Head { id: entry.log_id, kind }, std::mem::take(out))?;
-    if let Some(command) = command {
-        buffer.extend_from_slice(command);
-    }
-    *out = buffer;
-    Ok(())
+    Ok(postcard::to_extend(&(FORMAT, Head { id: entry.log_id, kind }), Vec::with_capacity(HEAD_BYTES))?)
 }
 
 /// Encodes an entry for the log.
 pub(super) fn encode_entry(entry: &Entry) -> Result<Bytes, DecodeError> {
-    let mut out = Vec::with_capacity(32 + command_len(entry));
-    put_entry(entry, &mut out)?;
-    Ok(out.into())
+    Ok([&encode_head(entry)?, command(entry)].concat().into())
 }
 
 /// Decodes an entry; its command is a slice of `bytes`.
@@ -170,9 +164,13 @@ pub(super) fn decode_entry(bytes: &Bytes) -> Result<Entry, DecodeError> {
 
 /// Returns the bytes of the command in an entry; 0 for other entries.
 pub(super) fn command_len(entry: &Entry) -> usize {
+    command(entry).len()
+}
+
+fn command(entry: &Entry) -> &[u8] {
     match &entry.payload {
-        EntryPayload::Normal(command) => command.0.len(),
-        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+        EntryPayload::Normal(command) => &command.0,
+        EntryPayload::Blank | EntryPayload::Membership(_) => &[],
     }
 }
 
@@ -191,19 +189,13 @@ struct AppendHead {
 
 /// Encodes an append request.
 pub(super) fn encode_append(request: &Append) -> Result<Bytes, DecodeError> {
-    let mut body = Vec::with_capacity(request.entries.iter().map(|entry| 32 + command_len(entry)).sum());
-    let mut lengths = Vec::with_capacity(request.entries.len());
-    for entry in &request.entries {
-        let before = body.len();
-        put_entry(entry, &mut body)?;
-        lengths.push(u32::try_from(body.len() - before).map_err(|_| DecodeError::Short)?);
-    }
+    let heads = request.entries.iter().map(encode_head).collect::<Result<Vec<_>, _>>()?;
+    let parts = heads.iter().zip(&request.entries).map(|(head, entry)| [head, command(entry)]);
+    let lengths = parts.clone().map(|[head, command]| u32::try_from(head.len() + command.len()));
+    let lengths = lengths.collect::<Result<_, _>>().map_err(|_| DecodeError::Short)?;
     let head = AppendHead { vote: request.vote, prev: request.prev_log_id, commit: request.leader_commit, lengths };
-    let head = postcard::to_stdvec(&head)?;
-    let mut out = BytesMut::with_capacity(head.len() + body.len());
-    out.put_slice(&head);
-    out.put_slice(&body);
-    Ok(out.freeze())
+    let head = postcard::to_extend(&head, Vec::with_capacity(HEAD_BYTES))?;
+    Ok(std::iter::once(&*head).chain(parts.flatten()).collect::<Vec<_>>().concat().into())
 }
 
 /// Decodes an append request; its commands are slices of `bytes`.

@@ -7,11 +7,15 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 /// Bytes of memory that a change takes besides its key and value.
 const CHANGE_BYTES: usize = 96;
 /// Changes for which [`Rows`] keeps room between entries. The end of one large session makes tens of thousands.
 const KEPT_CAPACITY: usize = 1024;
+
+/// Key of a row. Those of messages and of their places in queues need no allocation.
+pub(super) type Key = SmallVec<[u8; 18]>;
 
 /// Change of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +51,7 @@ impl Change {
 
 /// Changes of rows by one or more commands, in order.
 #[derive(Debug, Default)]
-pub struct Rows(Vec<(Vec<u8>, Change)>);
+pub struct Rows(Vec<(Key, Change)>);
 
 impl Rows {
     /// Returns an empty set of changes.
@@ -57,18 +61,18 @@ impl Rows {
 
     /// Sets a row that does not exist. Unlike after [`put`](Self::put), a deletion before the changes are written leaves
     /// nothing to write.
-    pub fn add(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) {
-        self.0.push((key.into(), Change::Add(value.into())));
+    pub fn add(&mut self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        self.0.push((Key::from_slice(key.as_ref()), Change::Add(value.into())));
     }
 
     /// Sets a row, replacing an earlier value.
-    pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) {
-        self.0.push((key.into(), Change::Put(value.into())));
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        self.0.push((Key::from_slice(key.as_ref()), Change::Put(value.into())));
     }
 
     /// Deletes a row; does nothing if there is none.
-    pub fn delete(&mut self, key: impl Into<Vec<u8>>) {
-        self.0.push((key.into(), Change::Delete));
+    pub fn delete(&mut self, key: impl AsRef<[u8]>) {
+        self.0.push((Key::from_slice(key.as_ref()), Change::Delete));
     }
 
     /// Returns whether there are no changes.
@@ -81,7 +85,7 @@ impl Rows {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
     /// By key.
-    changes: HashMap<Vec<u8>, Change>,
+    changes: HashMap<Key, Change>,
     /// Bytes of memory that `changes` takes.
     bytes: usize,
 }
@@ -110,7 +114,7 @@ impl Changes {
         self.changes.iter().map(|(key, change)| (key.as_slice(), change.value()))
     }
 
-    fn change(&mut self, key: Vec<u8>, change: Change) {
+    fn change(&mut self, key: Key, change: Change) {
         let size = |key: &[u8], change: &Change| CHANGE_BYTES + key.len() + change.value().map_or(0, Bytes::len);
         match self.changes.entry(key) {
             Entry::Vacant(vacant) => {

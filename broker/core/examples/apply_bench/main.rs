@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 
 /// Changes of rows by key, as a node collects them for a checkpoint.
 #[derive(Default)]
-struct Collected(HashMap<Vec<u8>, Option<Vec<u8>>>);
+struct Collected(HashMap<covey_core::Key, Option<Vec<u8>>>);
 
 impl covey_core::Rows for Collected {
-    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn add(&mut self, key: covey_core::Key, value: Vec<u8>) {
         self.put(key, value);
     }
 
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn put(&mut self, key: covey_core::Key, value: Vec<u8>) {
         self.0.insert(key, Some(value));
     }
 
-    fn delete(&mut self, key: Vec<u8>) {
+    fn delete(&mut self, key: covey_core::Key) {
         self.0.insert(key, None);
     }
 }

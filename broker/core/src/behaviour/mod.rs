@@ -123,15 +123,15 @@ impl Trace {
 }
 
 impl Rows for Trace {
-    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn add(&mut self, key: crate::Key, value: Vec<u8>) {
         self.put(key, value);
     }
 
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.written.insert(key, Some(value));
+    fn put(&mut self, key: crate::Key, value: Vec<u8>) {
+        self.written.insert(key.into_vec(), Some(value));
     }
 
-    fn delete(&mut self, key: Vec<u8>) {
-        self.written.insert(key, None);
+    fn delete(&mut self, key: crate::Key) {
+        self.written.insert(key.into_vec(), None);
     }
 }

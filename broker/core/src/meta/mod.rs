@@ -413,11 +413,8 @@ impl MetaState {
     }
 }
 
-fn route_key(shard: ShardId, filter: &str) -> Vec<u8> {
-    let mut key = vec![b'r'];
-    key.extend_from_slice(&shard.get().to_be_bytes());
-    key.extend_from_slice(filter.as_bytes());
-    key
+fn route_key(shard: ShardId, filter: &str) -> rows::Key {
+    [&b"r"[..], &shard.get().to_be_bytes(), filter.as_bytes()].concat().into()
 }
 
 fn route_of(key: &[u8]) -> Option<(ShardId, Box<str>)> {

@@ -352,10 +352,8 @@ fn size(message: &Message) -> u64 {
     message.body.len() as u64 + MESSAGE_OVERHEAD
 }
 
-fn topic_key(topic: &str) -> Vec<u8> {
-    let mut key = vec![b't'];
-    key.extend_from_slice(topic.as_bytes());
-    key
+fn topic_key(topic: &str) -> rows::Key {
+    rows::key_with_text(b't', &[], topic)
 }
 
 #[cfg(test)]

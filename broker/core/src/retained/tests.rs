@@ -167,7 +167,7 @@ fn an_entry_that_is_proposed_again_is_refused_where_it_was_before() {
     assert_eq!(outcomes[..3], [Outcome::Full, Outcome::Stored, Outcome::Full]);
     let mut state = RetainedState::restore(0, rows.clone()).unwrap();
     assert_eq!(state.apply(2, entry(1), &mut rows), outcomes);
-    let first_format: (u64, u64) = rows::decode(b'p', &rows[&rows::key(b'p', &[1])]).unwrap();
+    let first_format: (u64, u64) = rows::decode(b'p', &rows[&*rows::key(b'p', &[1])]).unwrap();
     assert_eq!(first_format, (1, 128));
     state.apply(3, entry(129), &mut rows);
     assert_eq!(state.senders[&NodeId::new(1)].refused.len(), MAX_WRITES);

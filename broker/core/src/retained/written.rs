@@ -94,6 +94,6 @@ fn size(key: &str, numbers: &Numbers) -> usize {
     KEY_BYTES + 2 * key.len() + NUMBER_BYTES * numbers.indexes.len()
 }
 
-fn row_key(key: &str) -> Vec<u8> {
-    [b"o", key.as_bytes()].concat()
+fn row_key(key: &str) -> rows::Key {
+    rows::key_with_text(b'o', &[], key)
 }

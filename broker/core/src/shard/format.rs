@@ -321,8 +321,8 @@ fn ordered_claims(samples: &mut Samples) {
     samples.add("Operation.Withdraw", &Operation::Withdraw { client: "client".into(), holder: claim().holder() });
     let (mut state, mut rows) = (ShardState::default(), BTreeMap::new());
     state.apply(Entry { time: 0, operations: vec![upgrade, Operation::Claim(claim())] }, &mut rows);
-    samples.row("row.v", &rows[&crate::rows::key(b'v', &[])]);
-    samples.row("row.c", &rows[&crate::rows::key(b'c', &[NODE.get()])]);
+    samples.row("row.v", &rows[&*crate::rows::key(b'v', &[])]);
+    samples.row("row.c", &rows[&*crate::rows::key(b'c', &[NODE.get()])]);
 }
 
 fn bounded_entries(samples: &mut Samples) {
@@ -338,7 +338,7 @@ fn bounded_entries(samples: &mut Samples) {
     ];
     let mut rows = BTreeMap::new();
     ShardState::default().apply(Entry { time: 0, operations }, &mut rows);
-    samples.row("row.u", &rows[&subscription_key(1, "a/#")]);
+    samples.row("row.u", &rows[&*subscription_key(1, "a/#")]);
     samples.add("Operation.LimitQueues", &Operation::LimitQueues(super::QueueLimits { backlogs: 1105, all: 1106 }));
     samples.add("Operation.Recover", &Operation::Recover);
     samples.add("Operation.Refuse", &Operation::Refuse(Once { key: "q:c:1".into(), number: 3, floor: 2 }));

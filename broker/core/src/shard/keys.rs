@@ -161,8 +161,8 @@ fn size(key: &str, seen: &Seen) -> u64 {
     (KEY_BYTES + key.len() + NUMBER_BYTES * seen.window.held()) as u64
 }
 
-fn row_key(key: &str) -> Vec<u8> {
-    [b"o", key.as_bytes()].concat()
+fn row_key(key: &str) -> rows::Key {
+    rows::key_with_text(b'o', &[], key)
 }
 
 #[cfg(test)]
@@ -203,10 +203,10 @@ mod tests {
         assert!(keys.is_repeated(&will(0), KEPT, &mut rows));
         assert_eq!(rows.len(), 40);
         assert!(keys.is_repeated(&will(0), KEPT + 40, &mut rows));
-        assert_eq!(rows.keys().nth(1), Some(&row_key("w:0:17")));
+        assert_eq!(rows.keys().nth(1), Some(&row_key("w:0:17").into_vec()));
         assert!(keys.is_repeated(&will(20), KEPT + 40, &mut rows));
         assert!(keys.is_repeated(&will(20), KEPT + 40, &mut rows));
-        assert_eq!(rows.into_keys().collect::<Vec<_>>(), ["w:0:00", "w:0:20"].map(row_key));
+        assert_eq!(rows.into_keys().collect::<Vec<_>>(), ["w:0:00", "w:0:20"].map(|key| row_key(key).into_vec()));
     }
 
     #[test]
@@ -215,7 +215,10 @@ mod tests {
         assert!(keys.is_repeated(&will(39), 40, &mut rows));
         assert!(!keys.is_repeated(&Once { key: "q:c:1".into(), ..will(0) }, 0, &mut rows));
         keys.shrink_to(keys.bytes() / 20, 40, &mut rows);
-        assert_eq!(rows.keys().cloned().collect::<Vec<_>>(), ["q:c:1", "w:0:00", "w:0:39"].map(row_key));
+        assert_eq!(
+            rows.keys().cloned().collect::<Vec<_>>(),
+            ["q:c:1", "w:0:00", "w:0:39"].map(|key| row_key(key).into_vec())
+        );
         keys.shrink_to(0, 40, &mut rows);
         assert!(rows.is_empty() && keys.seen.is_empty() && keys.bytes() == 0);
     }

@@ -279,19 +279,16 @@ impl Inbox {
 
     /// Notes that the PUBREC for a slot is committed.
     pub(super) fn set_received(&mut self, sequence: InboxSeq) {
-        self.slots.retain(sequence..=sequence, |_, slot| {
-            slot.received = true;
-            true
-        });
+        self.slots.set_received(sequence);
     }
 }
 
 /// Returns the key of the row that stores a slot.
-pub(super) fn slot_key(session: SessionId, sequence: InboxSeq) -> Vec<u8> {
+pub(super) fn slot_key(session: SessionId, sequence: InboxSeq) -> rows::Key {
     rows::key(b'i', &[session, sequence.get()])
 }
 
 /// Returns the key of the row that stores a subscription.
-pub(super) fn subscription_key(session: SessionId, filter: &str) -> Vec<u8> {
-    [&rows::key(b'u', &[session]), filter.as_bytes()].concat()
+pub(super) fn subscription_key(session: SessionId, filter: &str) -> rows::Key {
+    rows::key_with_text(b'u', &[session], filter)
 }

@@ -262,10 +262,8 @@ impl ShardState {
 }
 
 /// Returns the key of the row that stores a member.
-fn member_key(id: ShareId, client: &str) -> Vec<u8> {
-    let mut key = rows::key(b'j', &[id]);
-    key.extend_from_slice(client.as_bytes());
-    key
+fn member_key(id: ShareId, client: &str) -> rows::Key {
+    rows::key_with_text(b'j', &[id], client)
 }
 
 /// Returns the bytes that a share is charged besides its route.

@@ -12,7 +12,7 @@ use covey_types::InboxSeq;
 use super::session::Slot;
 use crate::capacity::Shrink as _;
 
-/// Bytes from which a chunk takes no further slot. A look at a slot decodes its chunk up to there, and a change encodes it again.
+/// Bytes from which a chunk takes no further slot. A look at a slot decodes its chunk up to there, and a removal encodes it again.
 const CHUNK_BYTES: usize = 240;
 
 /// A slot with its sequence number.
@@ -73,6 +73,23 @@ impl Chunk {
             Some((InboxSeq::new(self.first.get() + offset), Slot { body: slot.body.wrapping_add(self.body), ..slot }))
         })
     }
+
+    /// Sets the flag in place, which does not change the length of its slot.
+    #[expect(clippy::expect_used, reason = "only `push` writes the bytes")]
+    fn set_received(&mut self, sequence: InboxSeq) {
+        let mut rest = self.bytes.as_mut_slice();
+        while !rest.is_empty() {
+            let ((offset, slot), behind): ((u64, Slot), _) =
+                postcard::take_from_bytes(rest).expect("a chunk has whole slots");
+            let (len, place);
+            len = rest.len() - behind.len();
+            (place, rest) = rest.split_at_mut(len);
+            if self.first.get() + offset == sequence.get() {
+                postcard::to_slice(&(offset, Slot { received: true, ..slot }), place).expect("the slot had this place");
+                return;
+            }
+        }
+    }
 }
 
 impl Slots {
@@ -101,17 +118,23 @@ impl Slots {
         self.chunks.extend(Chunk::of([numbered]));
     }
 
-    /// Calls `keep` for each slot in the range, oldest first. It may change the slot, and returns `false` to remove it. Returns the
-    /// removed slots.
+    /// Notes that the PUBREC for a slot is committed. Does nothing if there is no such slot.
+    pub(super) fn set_received(&mut self, sequence: InboxSeq) {
+        if let Some(chunk) = self.chunks.get_mut(self.position(sequence)) {
+            chunk.set_received(sequence);
+        }
+    }
+
+    /// Removes and returns the slots in the range for which `keep` returns `false`, oldest first.
     pub(super) fn retain(
         &mut self,
         range: RangeInclusive<InboxSeq>,
-        mut keep: impl FnMut(InboxSeq, &mut Slot) -> bool,
+        mut keep: impl FnMut(InboxSeq, &Slot) -> bool,
     ) -> Vec<Numbered> {
         let (mut position, mut removed) = (self.position(*range.start()), Vec::new());
         while let Some(chunk) = self.chunks.get_mut(position).filter(|chunk| chunk.first <= *range.end()) {
-            let kept = chunk.iter().filter_map(|(sequence, mut slot)| {
-                if !range.contains(&sequence) || keep(sequence, &mut slot) {
+            let kept = chunk.iter().filter_map(|(sequence, slot)| {
+                if !range.contains(&sequence) || keep(sequence, &slot) {
                     return Some((sequence, slot));
                 }
                 removed.push((sequence, slot));
@@ -212,10 +235,11 @@ mod tests {
             }
             Step::Retain(low, high, every) => {
                 let range = InboxSeq::new(low)..=InboxSeq::new(high);
-                let keep = |sequence: InboxSeq, slot: &mut Slot| {
-                    slot.received = true;
-                    !sequence.get().is_multiple_of(every)
-                };
+                for sequence in (low..=high).map(InboxSeq::new) {
+                    slots.set_received(sequence);
+                    map.entry(sequence).and_modify(|slot| slot.received = true);
+                }
+                let keep = |sequence: InboxSeq, _: &Slot| !sequence.get().is_multiple_of(every);
                 let goes = |sequence: &InboxSeq, slot: &mut Slot| range.contains(sequence) && !keep(*sequence, slot);
                 [slots.retain(range.clone(), keep), map.extract_if(.., goes).collect()]
             }

@@ -117,7 +117,7 @@ impl ShardState {
     }
 
     /// Returns the key of the row that stores a message.
-    pub fn body_key(body: u64) -> Vec<u8> {
+    pub fn body_key(body: u64) -> rows::Key {
         rows::key(b'b', &[body])
     }
 

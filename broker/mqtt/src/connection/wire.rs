@@ -25,6 +25,8 @@ use crate::budget::ALLOWANCE;
 const STACK_READ: usize = 8 * 1024;
 /// Bytes of a read after an incomplete packet.
 const HEAP_READ: usize = 16 * 1024;
+/// Bytes that an empty output reserves, so that it does not grow several times for the acknowledgements of one turn.
+const FIRST_OUTPUT: usize = 256;
 /// Unsent bytes above which a connection handles no more events or packets.
 const HIGH_WATER: usize = 64 * 1024;
 /// Bytes of a payload from which on it is sent from the buffer that all its receivers share, instead of a copy.
@@ -216,6 +218,9 @@ impl Output {
     /// Fails if the packet is too large for the client or cannot be encoded. Nothing is queued then.
     pub(super) fn push(&mut self, packet: &Packet) -> Result<(), Unsent> {
         let begin = self.bytes.len();
+        if begin == 0 {
+            self.bytes.reserve(FIRST_OUTPUT);
+        }
         encode(packet, self.version, &mut self.bytes)?;
         if self.bytes.len() - begin > self.limit {
             self.bytes.truncate(begin);

@@ -78,6 +78,9 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         clients: ClientCount,
     ) -> io::Result<Self> {
         let socket = listen(address)?;
+        if let Err(error) = tune(&SockRef::from(&socket)) {
+            debug!(%error, "failed to set options of a listening socket");
+        }
         Ok(Self { socket, transport: Arc::new(transport), context, clients })
     }
 
@@ -130,7 +133,10 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
             self.context.observer().rejected(Rejected::Overload);
             return;
         };
-        if let Err(error) = tune(&socket) {
+        // It inherits the options of the listener, unless it has connected before they were set.
+        if !socket.nodelay().is_ok_and(|is_tuned| is_tuned)
+            && let Err(error) = tune(&SockRef::from(&socket))
+        {
             debug!(%error, "failed to set options of a client socket");
         }
         let socket = BoundedSocket::new(socket, self.context.send_buffers().clone());
@@ -147,11 +153,12 @@ fn is_in_reserve(socket: &TcpStream) -> bool {
 }
 
 /// Sends small packets at once, and finds out when the other end is gone.
-fn tune(socket: &TcpStream) -> io::Result<()> {
-    socket.set_nodelay(true)?;
+fn tune(socket: &SockRef<'_>) -> io::Result<()> {
     let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY).with_retries(PROBES);
-    SockRef::from(socket).set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    SockRef::from(socket).set_tcp_keepalive(&probes)
+    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
+    socket.set_tcp_keepalive(&probes)?;
+    // Last, since it shows that the others are set.
+    socket.set_tcp_nodelay(true)
 }
 
 /// Returns whether the error concerns one socket only, so that the next accept may succeed at once.
@@ -167,10 +174,13 @@ mod tests {
     #[tokio::test]
     async fn the_kernel_gives_up_on_a_client_that_is_gone() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        tune(&socket).unwrap();
+        tune(&SockRef::from(&listener)).unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
         let options = SockRef::from(&socket);
-        assert!(options.keepalive().unwrap());
+        assert!(options.keepalive().unwrap() && options.tcp_nodelay().unwrap());
+        assert_eq!(options.tcp_keepalive_interval().unwrap(), PROBE_EVERY);
+        assert_eq!(options.tcp_keepalive_retries().unwrap(), PROBES);
         assert_eq!(options.tcp_keepalive_time().unwrap(), Duration::from_mins(1));
         assert_eq!(options.tcp_user_timeout().unwrap(), Some(Duration::from_mins(2)));
     }

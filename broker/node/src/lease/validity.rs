@@ -83,6 +83,11 @@ impl Lease {
         if self.is_valid(epoch) {
             return Ok(());
         }
+        // Boxed, since the answer to every publish would have room for it.
+        Box::pin(self.until_renewed(epoch)).await
+    }
+
+    async fn until_renewed(&self, epoch: NodeEpoch) -> Result<(), EpochOver> {
         let mut changes = self.state.subscribe();
         loop {
             {

@@ -45,7 +45,7 @@ impl Inflight {
     /// them. Returns the events for the connection, and the sequence numbers to acknowledge to the leader: those that
     /// were acknowledged before, those that have expired unsent, and those that cannot be decoded.
     pub(super) fn take(&mut self, items: Vec<Item>) -> (Vec<Event>, Vec<InboxSeq>) {
-        let (mut events, mut again) = (Vec::new(), Vec::new());
+        let (mut events, mut again) = (Vec::with_capacity(items.len()), Vec::new());
         for item in items {
             if self.is_closing {
                 break;

@@ -150,7 +150,7 @@ impl Session for NodeSession {
             if let (Some(Published::QuotaExceeded), Some(id)) = (&published, packet_id)
                 && session.is_refusal_final()
             {
-                session.release(id).await;
+                Box::pin(session.release(id)).await;
             }
             // No answer without a lease, and none if the outcome is unknown.
             let Some(published) = published else { return std::future::pending().await };

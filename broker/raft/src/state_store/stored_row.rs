@@ -10,6 +10,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use sha2::{Digest as _, Sha256};
 
+use crate::rows::Key;
 use crate::types::StoreError;
 
 /// First byte of the stored key of a row with a short key.
@@ -22,8 +23,13 @@ fn is_long(key: &[u8]) -> bool {
 }
 
 /// Returns the key under which a row is stored.
-pub(super) fn key(key: &[u8]) -> Vec<u8> {
-    if is_long(key) { [&[LONG], &*Sha256::digest(key)].concat() } else { [&[SHORT], key].concat() }
+pub(super) fn key(key: &[u8]) -> Key {
+    let digest = is_long(key).then(|| Sha256::digest(key));
+    let (first, rest) = digest.as_deref().map_or((SHORT, key), |digest| (LONG, digest));
+    let mut stored = Key::with_capacity(1 + rest.len());
+    stored.push(first);
+    stored.extend_from_slice(rest);
+    stored
 }
 
 /// Returns the value that is stored for a row.

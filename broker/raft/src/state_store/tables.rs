@@ -111,7 +111,7 @@ impl Tables {
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let key = stored_row::key(key);
         let Some(value) = self.tree.get(&key, NEWEST)? else { return Ok(None) };
-        Ok(Some(stored_row::decode(key.into(), Bytes::from_owner(value))?.1))
+        Ok(Some(stored_row::decode(key.into_vec().into(), Bytes::from_owner(value))?.1))
     }
 
     /// Sets rows, deletes those without a value, and sets the position if there is one. Durable when it returns.
@@ -135,8 +135,8 @@ impl Tables {
         }
         for (key, value) in changes {
             match value {
-                Some(value) => ingestion.write(key, &*value)?,
-                None => ingestion.write_tombstone(key)?,
+                Some(value) => ingestion.write(&*key, &*value)?,
+                None => ingestion.write_tombstone(&*key)?,
             }
         }
         let mut stored = self.applied.lock();

@@ -39,7 +39,7 @@ fn stored(group: &GroupStore) -> Vec<Row> {
 fn a_task_that_drops_a_snapshot_leaves_the_removal_of_its_files_to_a_blocking_thread() {
     let dir = tempfile::tempdir().unwrap();
     let group = open(dir.path());
-    write(&group, 1, |rows| rows.put(b"k".to_vec(), b"v".to_vec()));
+    write(&group, 1, |rows| rows.put(b"k", b"v".to_vec()));
     let (sent, received) = (group.view(), receive(&group, frames(&group)).unwrap());
     group.tables().compact_all().unwrap();
     let files = |view: &View| view.tables.dir().join("tables");

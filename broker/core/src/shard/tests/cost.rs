@@ -14,17 +14,17 @@ struct Metered<'a> {
 }
 
 impl Rows for Metered<'_> {
-    fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn add(&mut self, key: crate::Key, value: Vec<u8>) {
         self.put(key, value);
     }
 
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    fn put(&mut self, key: crate::Key, value: Vec<u8>) {
         self.changes += 1;
         self.bytes += key.len() + value.len();
         self.rows.put(key, value);
     }
 
-    fn delete(&mut self, key: Vec<u8>) {
+    fn delete(&mut self, key: crate::Key) {
         self.changes += 1;
         self.rows.delete(key);
     }

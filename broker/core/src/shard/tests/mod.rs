@@ -459,7 +459,7 @@ proptest! {
         let inboxes = steady.state.sessions().map(|(_, session)| &session.inbox);
         let inboxes = inboxes.chain(steady.state.shares().map(|(_, share)| &share.inbox));
         let slots = inboxes.flat_map(|inbox| inbox.from(InboxSeq::FIRST)).filter(|(_, slot)| !slot.received);
-        let needed: BTreeSet<Vec<u8>> = slots.map(|(_, slot)| ShardState::body_key(slot.body)).collect();
+        let needed: BTreeSet<Vec<u8>> = slots.map(|(_, slot)| ShardState::body_key(slot.body).into_vec()).collect();
         prop_assert!(needed.iter().all(|key| steady.rows.contains_key(key)), "a slot has lost its body");
         prop_assert_eq!(steady.bodies(), needed.len(), "a body without a slot was left behind");
         let bodies = steady.rows.keys().filter(|key| ShardState::is_body(key)).cloned();

@@ -88,14 +88,14 @@ struct State {
     epoch: Option<NodeEpoch>,
     /// Number of the last `Enqueue` of this epoch.
     number: u64,
-    /// Messages without an outcome, by number.
-    enqueues: BTreeMap<u64, (Enqueue, oneshot::Sender<Outcome>, Charge)>,
+    /// Messages without an outcome, by number. Boxed like the calls, since each removal of the oldest moves its neighbours.
+    enqueues: BTreeMap<u64, (Box<Enqueue>, oneshot::Sender<Outcome>, Charge)>,
     /// Moving average of the charge for the inboxes that recent messages have matched, in bytes.
     fan_out_bytes: usize,
     /// Id of the last call, from 1; it is not reset, so a late answer of an earlier epoch matches no call.
     call: u64,
     /// Calls without an answer, by id.
-    calls: BTreeMap<u64, Call>,
+    calls: BTreeMap<u64, Box<Call>>,
     /// Sessions that connections of this node hold, by client id.
     held: HashMap<Box<str>, HeldSession>,
     /// Connections of this node that are members of shares.
@@ -213,7 +213,7 @@ impl ShardClient {
             let message = &enqueue.publication;
             state.send(|| ToShard::qos0(message, with_retained_index(message), Qos0Receivers::SubscribedAtQos0));
         }
-        state.enqueues.insert(number, (enqueue, answer, charge));
+        state.enqueues.insert(number, (Box::new(enqueue), answer, charge));
         receiver
     }
 
@@ -354,7 +354,7 @@ impl State {
         let id = self.call;
         self.waiting.get_or_insert_with(Instant::now);
         self.send(|| ToShard::Call { id, operation: operation.clone() });
-        self.calls.insert(id, Call { operation, answer, until, is_sent: self.link.is_some(), _bound: bound });
+        self.calls.insert(id, Box::new(Call { operation, answer, until, is_sent: self.link.is_some(), _bound: bound }));
         receiver
     }
 

@@ -1,12 +1,14 @@
 //! The task of a shard's client: finds the leader, resends what has no outcome, and handles the leader's frames.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use covey_core::shard::{Operation, Outcome};
 use covey_types::NodeEpoch;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, poll};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
@@ -86,19 +88,19 @@ impl ShardClient {
         self.log_long_search();
         self.state.lock().drop_abandoned_calls();
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial(self.shard, attempt)).await;
-        let Some(Link { to, from }) = connecting.ok().flatten() else { return };
+        let Some(Link { to, mut from }) = connecting.ok().flatten() else { return };
         // The sessions follow one by one: together they could exceed the limit of a frame.
         let attach = ToShard::Attach { shard: self.shard, node: self.node, epoch, sessions: Vec::new() };
         if !to.send(attach) {
             return;
         }
         self.state.lock().waiting = None;
-        let (mut tick, mut from) = (tokio::time::interval(CONNECT_TIMEOUT), from.ready_chunks(FRAMES_PER_TURN));
+        let (mut tick, mut stale) = (tokio::time::interval(CONNECT_TIMEOUT), pin!(stale.cancelled()));
         let mut turn = Turn::default();
         loop {
-            let frames = tokio::select! {
-                () = stale.cancelled() => return,
-                frames = from.next() => frames,
+            let mut next = tokio::select! {
+                () = &mut stale => return,
+                frame = from.next() => frame,
                 _ = tick.tick() => {
                     self.log_long_search();
                     if self.is_stuck() {
@@ -108,15 +110,17 @@ impl ShardClient {
                     continue;
                 }
             };
-            let Some(frames) = frames else { return };
-            let is_busy = frames.len() == FRAMES_PER_TURN;
-            for frame in frames {
+            for handled in 1.. {
+                let Some(frame) = next else { return };
                 if !turn.run(|| self.on_frame(frame, epoch, &to, sink)).await {
                     return;
                 }
-            }
-            if is_busy {
-                tokio::task::yield_now().await;
+                if handled == FRAMES_PER_TURN {
+                    tokio::task::yield_now().await;
+                    break;
+                }
+                let Poll::Ready(frame) = poll!(from.next()) else { break };
+                next = frame;
             }
         }
     }
@@ -181,7 +185,7 @@ impl ShardClient {
         let may_wait =
             |call: &ToShard| matches!(call, ToShard::Call { operation: Operation::End(end), .. } if end.may_wait());
         let (ends, mut frames): (Vec<_>, Vec<_>) = calls.partition(may_wait);
-        frames.extend(state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.clone())));
+        frames.extend(state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.as_ref().clone())));
         frames.extend(ends);
         frames.extend(state.held.values().cloned().map(ToShard::Open));
         for frame in frames {

@@ -257,7 +257,9 @@ impl Batch {
         } else {
             MAX_OPERATIONS.min(self.round)
         };
-        let (mut operations, mut waiters, mut bytes, mut work) = (Vec::new(), Vec::new(), 0, 0);
+        let most = most.min(self.queue.len());
+        let (mut operations, mut waiters, mut bytes, mut work) =
+            (Vec::with_capacity(most), Vec::with_capacity(most), 0, 0);
         while operations.len() < most
             && let Some((operation, waiter, size)) = self.queue.pop_front_if(|(operation, _, size)| {
                 work += state.work(operation);

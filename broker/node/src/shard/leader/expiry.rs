@@ -234,7 +234,7 @@ mod tests {
             let (mut operations, load) = expiry.search(state, sent, now);
             let loaded = load.read(|id| {
                 self.reads.set(self.reads.get() + 1);
-                self.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
+                self.rows.get(&*ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
             });
             operations.extend(expiry.on_loaded(&loaded, state, sent, now));
             operations

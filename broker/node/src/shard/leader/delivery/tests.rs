@@ -110,7 +110,7 @@ impl World {
         let reads = std::cell::Cell::new(0);
         let loaded = self.deliveries.select(&self.state).read(|id| {
             reads.update(|reads| reads + 1);
-            self.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
+            self.rows.get(&*ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
         });
         (reads.get(), items(self.deliveries.on_loaded(&loaded, &self.state)))
     }

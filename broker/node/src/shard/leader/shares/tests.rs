@@ -303,7 +303,7 @@ fn a_load_has_the_next_messages_for_the_members_whose_links_have_room() {
     let windows = [window(), window()];
     let _on_link = windows[0].charge(2 * WINDOW_BYTES);
     let load = world.shares.select(&world.state, |link| windows.get(usize::try_from(link).unwrap() - 1));
-    let loaded = load.read(|id| world.rows.get(&ShardState::body_key(id)).map(|row| Body::decode(row).unwrap()));
+    let loaded = load.read(|id| world.rows.get(&*ShardState::body_key(id)).map(|row| Body::decode(row).unwrap()));
     let slots = world.state.share(world.id()).unwrap().inbox.from(InboxSeq::FIRST);
     let read = slots.filter(|(_, slot)| loaded.body(slot.body, &world.state).is_ok());
     assert_eq!(read.map(|(sequence, _)| sequence.get()).collect::<Vec<_>>(), [0, 1, 2, 4]);
