@@ -83,8 +83,8 @@ pub trait StateMachine: Send + 'static {
     /// effects may be sent now. The rows are in memory; the state store gets them later.
     fn on_readable(&mut self);
 
-    /// Returns whether the state is read on followers or with a read index. If not, followers learn of a commit with the next
-    /// entry or heartbeat instead of a request of its own, and the group gives no read index.
+    /// Returns whether the state is read on followers or with a read index. If not, followers learn of a commit with a later
+    /// entry or the next heartbeat instead of a request of its own, and the group gives no read index.
     fn serves_reads(&self) -> bool {
         true
     }

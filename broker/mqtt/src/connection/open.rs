@@ -100,6 +100,7 @@ impl Accepts {
 }
 
 /// A connection whose client was admitted.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct Connection<N: Sessions, G: Guard> {
     /// State shared by all connections.
     pub(super) context: Arc<Context<N, G>>,
@@ -143,6 +144,10 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     pub(super) pace: Option<Box<Pace>>,
     /// Time since which too many publishes are unacknowledged and none has been acknowledged; `None` if there are not.
     pub(super) stalled: Option<Instant>,
+    /// True if a PUBLISH was queued since the last turn.
+    pub(super) has_delivered: bool,
+    /// Time until which a delivery closely follows the last ones.
+    pub(super) gathers_until: Instant,
     /// True once a publish got no answer for lack of room. Later ones are not taken, so the client resends all in order.
     pub(super) is_out_of_room: bool,
     /// Whether the client accepts reason strings ([MQTT-3.1.2-29]).
@@ -208,6 +213,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             events: parts.events,
             keep_alive: parts.keep_alive,
             stalled: None,
+            has_delivered: false,
+            gathers_until: Instant::now(),
             is_out_of_room: false,
             wants_reasons: parts.accepts.reasons,
             checks_deliveries: parts.is_resumed,
@@ -352,6 +359,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let has_more = self.decode()?;
         if self.handle_events()? {
             yield_now().await;
+        } else if self.should_gather() {
+            self.gather().await?;
         }
         offer(io, &mut self.output).await?;
         match self.output.take_sent() {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use covey_codec::packet::{Ack, AckProperties, PublishProperties, PublishRef, SubAck, UnsubAck};
 use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::aliases::Alias;
@@ -13,10 +14,13 @@ use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
 use super::replies::Reply;
 use super::wire::Unsent;
+use crate::budget::ALLOWANCE;
 use crate::session::{Delivery, Event, Session, Sessions};
 
 /// Most events of the session that are handled in one turn.
-const EVENTS_PER_TURN: usize = 64;
+const EVENTS_PER_TURN: usize = 256;
+/// Time within which deliveries follow each other closely, and for which they are gathered.
+const GATHER: Duration = Duration::from_micros(250);
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Handles the events that wait, while the output has room. Returns whether the checks of deliveries have used up the turn.
@@ -32,6 +36,32 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
         }
         Ok(began.is_some())
+    }
+
+    /// Returns whether the next write should wait for [`gather`](Self::gather), because deliveries follow each other closely.
+    pub(super) fn should_gather(&mut self) -> bool {
+        if !std::mem::take(&mut self.has_delivered) {
+            return false;
+        }
+        let now = Instant::now();
+        now < std::mem::replace(&mut self.gathers_until, now + GATHER)
+    }
+
+    /// Handles the events of the tasks that are ready, so that their messages share a write (docs/adr/0052-steps.md). Returns when
+    /// those tasks have run. It waits no further time after [`GATHER`], or with [`ALLOWANCE`] in the output.
+    pub(super) async fn gather(&mut self) -> Result<(), Ending> {
+        while self.output.len() < ALLOWANCE && Instant::now() < self.gathers_until {
+            let event = tokio::select! {
+                biased;
+                Some(event) = self.events.recv() => event,
+                () = yield_now() => break,
+            };
+            self.check_rights()?;
+            self.on_event(event)?;
+            self.handle_events()?;
+        }
+        (self.has_delivered, self.gathers_until) = (false, Instant::now() + GATHER);
+        Ok(())
     }
 
     pub(super) fn on_event(&mut self, event: Event) -> Result<(), Ending> {
@@ -161,6 +191,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         match self.push_publish(publish) {
             Ok(()) => {
                 self.context.observer().delivered(qos);
+                self.has_delivered = true;
                 match packet_id {
                     Some(packet_id) if qos > QoS::AtMostOnce => self.deliveries.sent(packet_id, qos),
                     _ => self.acknowledge(packet_id),

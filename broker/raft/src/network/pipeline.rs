@@ -1,6 +1,7 @@
 //! One stream of append requests to one peer, with a window of unanswered requests.
 //!
 //! A group that serves no reads does not send the requests that only carry the commit index, which halves its messages at a low rate.
+//! It also advances that index in steps, so that a follower applies many entries at a time (docs/adr/0052-steps.md).
 //!
 //! openraft's input reads the log, and a purge waits for that. The connection may hold the stream long after openraft has abandoned
 //! it. So the input belongs to the window and is dropped with it, even if the rest of the stream is still held.
@@ -20,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::super::raft::{Append, Types, command_len, encode_append};
+use super::super::raft::{Append, LogId, Types, command_len, encode_append};
 use super::client::{failed, read_appended};
 use super::transfer_time;
 
@@ -28,6 +29,10 @@ use super::transfer_time;
 const WINDOW: usize = 16;
 /// Bytes of their commands from which on no further request is sent. One entry can be as large as the largest packet.
 const WINDOW_BYTES: usize = 16 << 20;
+
+/// Time, and bytes of commands, after which the requests of a group without reads carry a newer commit index.
+const COMMIT_STEP: Duration = Duration::from_millis(50);
+const COMMIT_STEP_BYTES: usize = 128 << 10;
 
 /// An answer of the follower, or the error that ends the stream.
 pub(super) type Appended = Result<AppendResult<Types>, RPCError<Types>>;
@@ -124,13 +129,31 @@ pub(super) struct Outgoing {
     empty: proto::RaftRequest,
     /// Whether requests that only carry the commit index are sent.
     sends_commits: bool,
-    /// Whether a request was sent. The first one finds out where the follower's log ends, with or without entries.
-    has_begun: bool,
+    /// `None` before the first request, which finds out where the follower's log ends, with or without entries.
+    step: Option<CommitStep>,
+}
+
+/// Requests with the same commit index.
+struct CommitStep {
+    commit: Option<LogId>,
+    began: Instant,
+    /// Bytes of their commands.
+    bytes: usize,
 }
 
 impl Outgoing {
     pub(super) fn new(window: Arc<Window>, empty: proto::RaftRequest, sends_commits: bool) -> Self {
-        Self { window, empty, sends_commits, has_begun: false }
+        Self { window, empty, sends_commits, step: None }
+    }
+
+    /// Returns the commit index for a request with these bytes of commands. An older one than `newest` only delays the follower's apply.
+    fn commit_for(&mut self, newest: Option<LogId>, bytes: usize) -> Option<LogId> {
+        self.step.take_if(|step| {
+            self.sends_commits || step.bytes >= COMMIT_STEP_BYTES || step.began.elapsed() >= COMMIT_STEP
+        });
+        let step = self.step.get_or_insert_with(|| CommitStep { commit: newest, began: Instant::now(), bytes: 0 });
+        step.bytes += bytes;
+        step.commit
     }
 }
 
@@ -139,7 +162,7 @@ impl Stream for Outgoing {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        let request = {
+        let (mut request, bytes) = {
             let mut state = this.window.state.lock();
             state.waker = Some(context.waker().clone());
             let bytes: usize = state.unanswered.iter().map(|sent| sent.bytes).sum();
@@ -150,16 +173,16 @@ impl Stream for Outgoing {
             }
             let request = loop {
                 match ready!(input.poll_next_unpin(context)) {
-                    Some(request) if request.entries.is_empty() && this.has_begun && !this.sends_commits => {}
+                    Some(request) if request.entries.is_empty() && this.step.is_some() && !this.sends_commits => {}
                     Some(request) => break request,
                     None => return Poll::Ready(None),
                 }
             };
             let bytes = request.entries.iter().map(command_len).sum();
             state.unanswered.push_back(Sent { at: Instant::now(), bytes });
-            request
+            (request, bytes)
         };
-        this.has_begun = true;
+        request.leader_commit = this.commit_for(request.leader_commit, bytes);
         match encode_append(&request) {
             Ok(payload) => Poll::Ready(Some(proto::RaftRequest { payload, ..this.empty.clone() })),
             Err(error) => {
@@ -209,7 +232,7 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
-    use super::super::super::raft::{Command, LeaderId, LogId, encode};
+    use super::super::super::raft::{Command, LeaderId, decode_append, encode};
     use super::super::wire::StreamReply;
     use super::*;
 
@@ -343,5 +366,24 @@ mod tests {
         assert_eq!(line.answer(), Some(id(1)));
         assert_eq!(line.answer(), None);
         assert!(line.outgoing.next().now_or_never().flatten().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_group_without_reads_advances_the_commit_index_in_steps_of_time_or_bytes() {
+        for (sends_commits, expected) in [(true, [0, 1, 2, 3, 4, 5]), (false, [0, 0, 2, 2, 4, 4])] {
+            let mut line = line();
+            line.outgoing.sends_commits = sends_commits;
+            for (commit, expected) in (0..).zip(expected) {
+                let mut request = Append { leader_commit: Some(id(commit)), ..request(commit, Some(commit + 1)) };
+                match commit {
+                    2 => tokio::time::advance(COMMIT_STEP).await,
+                    3 => request.entries[0].payload = EntryPayload::Normal(Command(vec![0; COMMIT_STEP_BYTES].into())),
+                    _ => {}
+                }
+                line.requests.send(request).unwrap();
+                let sent = decode_append(&line.outgoing.next().await.unwrap().payload).unwrap();
+                assert_eq!(sent.leader_commit, Some(id(expected)), "at {commit}");
+            }
+        }
     }
 }

@@ -178,9 +178,8 @@ impl AsyncWrite for Counting {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn what_came_in_one_read_is_answered_in_one_write() {
-    let bench = Bench::with(crate::connection::Limits { receive_maximum: 60, ..super::limits() });
+/// Returns a connected client, and the number of the broker's writes to it since the CONNACK.
+async fn counting_writes(bench: &Bench) -> (Client, Arc<AtomicUsize>) {
     let (near, inner) = tokio::io::duplex(64 * 1024);
     let writes = Arc::new(AtomicUsize::new(0));
     let counting = Counting { inner, writes: Arc::clone(&writes) };
@@ -189,6 +188,54 @@ async fn what_came_in_one_read_is_answered_in_one_write() {
     client.send(Packet::Connect(Box::new(connect(V5)))).await;
     client.connack().await;
     writes.store(0, Ordering::SeqCst);
+    (client, writes)
+}
+
+/// Lets the tasks that are ready run once. Unlike `yield_now`, it returns before those that have yielded.
+async fn behind_ready_tasks() {
+    tokio::spawn(async {}).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_delivery_is_written_at_once_and_those_of_ready_tasks_share_a_write() {
+    let bench = Bench::new();
+    let (mut client, writes) = counting_writes(&bench).await;
+    let counted = Arc::clone(&writes);
+    let senders = tokio::spawn(async move {
+        for _ in 0..8 {
+            bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 10))).await;
+            behind_ready_tasks().await;
+            assert_eq!((bench.fake.waiting_events(), counted.load(Ordering::SeqCst)), (0, 1));
+        }
+    });
+    senders.await.unwrap();
+    for _ in 0..8 {
+        assert!(matches!(client.recv().await, Packet::Publish(_)));
+    }
+    assert_eq!(writes.load(Ordering::SeqCst), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_that_change_while_deliveries_are_gathered_hold_for_the_next_one() {
+    let bench = Bench::new();
+    let _client = bench.connect(V5).await;
+    let senders = tokio::spawn(async move {
+        for is_denied in [false, false, true] {
+            if is_denied {
+                bench.rules.deny("t");
+            }
+            bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 10))).await;
+            behind_ready_tasks().await;
+            assert_eq!(bench.counts.has(Count::NotAllowed(QoS::AtMostOnce)), is_denied);
+        }
+    });
+    senders.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_came_in_one_read_is_answered_in_one_write() {
+    let bench = Bench::with(crate::connection::Limits { receive_maximum: 60, ..super::limits() });
+    let (mut client, writes) = counting_writes(&bench).await;
     client.send_all(publishes(60)).await;
     for id in 1..=60 {
         client.expect_ack(Packet::PubAck, id, ReasonCode::Success).await;
