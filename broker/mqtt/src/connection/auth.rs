@@ -201,6 +201,7 @@ impl<E> Reauthentication<E> {
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Handles a step of a re-authentication. A failure ends the connection ([MQTT-4.12.1-2]).
     pub(super) fn on_auth(&mut self, packet: &Auth) -> Result<(), Ending> {
+        let _span = self.enter_span();
         let Some(state) = self.login.as_mut().and_then(|login| login.reauthentication.as_mut()) else {
             return Err(Ending::protocol_error("auth without an authentication method in connect (3.15)"));
         };

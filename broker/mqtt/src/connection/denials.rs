@@ -36,7 +36,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Logs and records that the rules deny an action.
     pub(super) fn log_denial(&mut self, action: &'static str, topic: &str, denied: &Denied) {
         if self.denials == 0 {
-            let topic = cut(&topic, NAME_BYTES);
+            let (_span, topic) = (self.enter_span(), cut(&topic, NAME_BYTES));
             info!(
                 user = self.principal.name(),
                 action,

@@ -186,7 +186,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_disconnect(&mut self, disconnect: &Disconnect) -> Ending {
         let asked = disconnect.properties.session_expiry_interval;
         let expiry = asked.map(|seconds| Duration::from_secs(seconds.into()).min(self.context.limits().expiry_max));
-        if self.expiry.is_zero() && asked.is_some_and(|seconds| seconds > 0) {
+        if !self.has_expiry && asked.is_some_and(|seconds| seconds > 0) {
             return Ending::protocol_error("session expiry was zero in connect (3.14.2.2.2)");
         }
         Ending::client(Ended { drop_will: disconnect.reason == ReasonCode::NORMAL_DISCONNECTION, expiry })

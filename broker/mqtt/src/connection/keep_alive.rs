@@ -9,8 +9,8 @@ use tokio::time::Instant;
 /// Keep alive timer.
 #[derive(Debug)]
 pub(super) struct KeepAlive {
-    /// Longest silence; `None` if the client turned the keep alive off.
-    patience: Option<Duration>,
+    /// The negotiated keep alive; 0 if it is off.
+    seconds: u16,
     /// Time of the last packet, or the last time at which the connection was not read.
     heard: Instant,
 }
@@ -18,8 +18,7 @@ pub(super) struct KeepAlive {
 impl KeepAlive {
     /// Starts the timer. `seconds` is the negotiated keep alive; 0 turns it off.
     pub(super) fn new(seconds: u16) -> Self {
-        let patience = (seconds > 0).then(|| Duration::from_millis(u64::from(seconds) * 1500));
-        Self { patience, heard: Instant::now() }
+        Self { seconds, heard: Instant::now() }
     }
 
     /// Restarts the timer: a packet came, or the connection was not read.
@@ -30,6 +29,6 @@ impl KeepAlive {
     /// Returns the time at which the client counts as gone: after one and a half times the keep alive [MQTT-3.1.2-22].
     /// `None` if the keep alive is off.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.patience.map(|patience| self.heard + patience)
+        (self.seconds > 0).then(|| self.heard + Duration::from_millis(u64::from(self.seconds) * 1500))
     }
 }

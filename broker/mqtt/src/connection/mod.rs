@@ -55,13 +55,15 @@ mod subscribe;
 mod tests;
 mod wire;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use covey_contract::config::Listener;
 use covey_supervise::caught;
+use futures::future::OptionFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
-use tracing::{Instrument, info_span};
+use tracing::{Instrument, Span, error, info_span};
 
 pub use arrival::ClientCount;
 pub(crate) use arrival::{Arrival, Places};
@@ -71,11 +73,12 @@ pub use guard::{AuthRequest, AuthStep, Denial, Denied, Guard, Observer, Principa
 pub use limits::Limits;
 
 use self::arrival::CountedClient;
+use self::close::Ending;
 use self::flapping::Detector;
 use self::meter::Meters;
 use self::open::Connection;
 use self::quota::Accounts;
-use self::refusals::RefusalLog;
+use self::refusals::{RefusalLog, for_log};
 use self::slots::{Slots, permits};
 use crate::budget::Budget;
 use crate::session::Sessions;
@@ -203,37 +206,29 @@ where
     G: Guard,
 {
     let span = info_span!("connection", peer = %arrival.address, client_id = tracing::field::Empty);
-    // Not an `async fn`, whose task would hold the parameters twice.
-    connection(io, Box::new(arrival), context).instrument(span)
-}
-
-async fn connection<IO, N, G>(mut io: IO, arrival: Box<Arrival>, context: Arc<Context<N, G>>)
-where
-    IO: AsyncRead + AsyncWrite + Unpin + Send,
-    N: Sessions,
-    G: Guard,
-{
-    // Boxed, so that an idle connection does not keep the memory of its handshake.
-    let Some((open, _counted)) = Box::pin(accept_or_refuse(&mut io, arrival, &context)).await else { return };
-    if caught("connection", open.run(&mut io)).await.is_err() {
-        context.observer.closed(Closed::InternalError);
+    // The handshake and the end are boxed, so that an idle connection keeps no memory for them, for these parameters or for a span.
+    let handshake = Box::pin(accept_or_refuse(io, arrival, context).instrument(span));
+    async move {
+        let Some((mut io, mut open, _counted)) = handshake.await else { return };
+        let served = caught("connection", open.serve(&mut io)).await;
+        Box::pin(finish(open, &mut io, served.ok().and_then(Result::err))).await;
     }
 }
 
 /// Makes the handshake of MQTT. Returns `None` for a client that is refused, once it has its answer.
 async fn accept_or_refuse<IO, N, G>(
-    io: &mut IO,
-    arrival: Box<Arrival>,
-    context: &Arc<Context<N, G>>,
-) -> Option<(Box<Connection<N, G>>, CountedClient)>
+    mut io: IO,
+    arrival: Arrival,
+    context: Arc<Context<N, G>>,
+) -> Option<(IO, Box<Connection<N, G>>, CountedClient)>
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send,
     N: Sessions,
     G: Guard,
 {
-    let accepted = caught("handshake", handshake::accept(io, &arrival, context)).await;
+    let accepted = caught("handshake", handshake::accept(&mut io, &arrival, &context)).await;
     match accepted {
-        Ok(Ok(open)) => return Some((open, arrival.admit())),
+        Ok(Ok(open)) => return Some((io, open, arrival.admit())),
         Ok(Err(refused)) => {
             let handshake::RefusedClient { refusal, output } = *refused;
             context.observer.rejected(refusal.rejected);
@@ -243,4 +238,24 @@ where
         Err(_) => context.observer.rejected(Rejected::InternalError),
     }
     None
+}
+
+/// Closes a connection. `ending` is `None` after a panic; the connection is then only dropped, since its state may be broken.
+async fn finish<IO, N, G>(open: Box<Connection<N, G>>, io: &mut IO, ending: Option<Ending>)
+where
+    IO: AsyncRead + AsyncWrite + Unpin + Send,
+    N: Sessions,
+    G: Guard,
+{
+    let (observer, peer, client_id) = (open.context.observer.clone(), open.peer, open.client_id.clone());
+    let closing = async move { OptionFuture::from(ending.map(|ending| open.close(io, ending))).await };
+    if !matches!(caught("connection", closing).await, Ok(Some(()))) {
+        observer.closed(Closed::InternalError);
+        span_of(peer, &client_id).in_scope(|| error!(reason = Closed::InternalError.text(), "connection closed"));
+    }
+}
+
+/// Returns the span for a log line of an open connection. One that lasted would take a tenth of an idle connection's memory.
+fn span_of(peer: IpAddr, client_id: &str) -> Span {
+    info_span!("connection", %peer, client_id = %for_log(client_id))
 }

@@ -4,6 +4,7 @@
 //! ended exactly once, also when the task is dropped. A connection with too many unanswered packets, or above its rates, is
 //! not read, and its keep alive does not run meanwhile.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::net::IpAddr;
 use std::pin::pin;
@@ -19,8 +20,8 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::info;
+use tracing::span::EnteredSpan;
 
-use super::Context;
 use super::aliases::{Aliases, SentAliases};
 use super::auth::Login;
 use super::checks::Checks;
@@ -39,6 +40,7 @@ use super::quota::Seat;
 use super::replies::{Replies, Reply};
 use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodbye};
+use super::{Context, span_of};
 use crate::budget::Backlog;
 use crate::events;
 use crate::session::{Event, Session, Sessions};
@@ -114,8 +116,8 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     pub(super) principal: Arc<G::Principal>,
     /// Requests to the node; dropping it ends the session's use by this connection.
     pub(super) session: Owned<N::Session>,
-    /// Effective session expiry; zero is a transient session.
-    pub(super) expiry: Duration,
+    /// True if the effective session expiry is above zero.
+    pub(super) has_expiry: bool,
     /// Bytes to be written.
     pub(super) output: Output,
     /// Replies that the session has not finished.
@@ -190,6 +192,7 @@ enum Wake {
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn new(parts: Parts<N, G>, input: Input, output: Output, context: Arc<Context<N, G>>) -> Box<Self> {
+        info!(user = parts.principal.name(), "connection opened");
         let filters = Filters::resumed(parts.filters);
         Box::new(Self {
             aliases: Aliases::new(context.limits.topic_alias_maximum),
@@ -201,7 +204,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             version: parts.version,
             principal: parts.principal,
             session: parts.session,
-            expiry: parts.expiry,
+            has_expiry: !parts.expiry.is_zero(),
             output,
             replies: Replies::default(),
             packet_ids: PacketIds::default(),
@@ -226,16 +229,17 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         })
     }
 
-    /// Serves the client until the connection ends.
-    pub(super) async fn run<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, io: &mut IO) {
-        info!(user = self.principal.name(), "connection opened");
-        let ending = self.serve(io).await;
-        // Boxed, so that an idle connection does not keep memory for it.
-        Box::pin(self.close(io, ending)).await;
+    /// Enters the span that names the client in the log lines of this connection.
+    pub(super) fn enter_span(&self) -> EnteredSpan {
+        span_of(self.peer, &self.client_id).entered()
     }
 
     /// Ends the session and the stream.
-    async fn close<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, io: &mut IO, mut ending: Ending) {
+    pub(super) async fn close<IO: AsyncRead + AsyncWrite + Unpin>(
+        mut self: Box<Self>,
+        io: &mut IO,
+        mut ending: Ending,
+    ) {
         if ending.closed == Closed::Lost
             && !self.output.is_idle()
             && let Ok(Err(last)) = timeout(REST_TIMEOUT, self.read_rest(io)).await
@@ -253,6 +257,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
         // Frees its seat before the client learns of the end.
         self.pace = None;
+        let _span = self.enter_span();
         let Self { context, version, session, mut output, slot, .. } = self;
         // A client that has sent DISCONNECT may wait for the close and then connect to another node, which must find its will
         // dropped ([MQTT-3.14.4-3]).
@@ -274,18 +279,21 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         (slot, (!reads_nothing).then_some((output, committed)))
     }
 
-    /// Runs the loop and returns how the connection ends.
-    async fn serve<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Ending {
+    /// Runs the loop.
+    ///
+    /// # Errors
+    /// Returns how the connection ends.
+    pub(super) async fn serve<IO: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        io: &mut IO,
+    ) -> Result<Infallible, Ending> {
         let context = Arc::clone(&self.context);
         self.revoke_subscriptions();
         let mut leave = pin!(context.drain.turn());
         let mut rules = pin!(changed(self.revision.clone()));
         let mut timer = pin!(sleep_until(Instant::now() + NO_DEADLINE));
         loop {
-            let has_more = match self.turn(io).await {
-                Ok(has_more) => has_more,
-                Err(ending) => return ending,
-            };
+            let has_more = self.turn(io).await?;
             // One value for the whole wait, because other threads change the node's memory. The end of the stream must not be read
             // while packets are buffered, and nothing else wakes the loop for those.
             let readable = self.is_readable();
@@ -297,28 +305,29 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if due < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(due);
             }
-            let wake = tokio::select! {
-                stream = progress(io, &mut self.input, &mut self.output, readable) => stream.map(Wake::Stream),
-                event = self.events.recv(), if self.output.has_room() => Ok(Wake::Event(event)),
-                reply = self.replies.next() => Ok(Wake::Reply(reply)),
-                revision = &mut rules => { rules.set(changed(revision)); Ok(Wake::Rules) }
-                () = Pace::admission(self.pace.as_deref_mut()) => Ok(Wake::Admitted),
-                () = &mut leave => Ok(Wake::Leave),
-                () = &mut timer => Ok(Wake::Timer),
+            let is_due = {
+                let wake = tokio::select! {
+                    stream = progress(io, &mut self.input, &mut self.output, readable) => Wake::Stream(stream?),
+                    event = self.events.recv(), if self.output.has_room() => Wake::Event(event),
+                    reply = self.replies.next() => Wake::Reply(reply),
+                    revision = &mut rules => { rules.set(changed(revision)); Wake::Rules }
+                    () = Pace::admission(self.pace.as_deref_mut()) => Wake::Admitted,
+                    () = &mut leave => Wake::Leave,
+                    () = &mut timer => Wake::Timer,
+                };
+                let is_due = matches!(wake, Wake::Timer);
+                self.on_wake(wake)?;
+                is_due
             };
             if !readable {
                 self.keep_alive.touch(Instant::now());
             }
-            let done = match wake {
-                Ok(Wake::Timer) => self.on_timer(io).await,
-                Ok(wake) => self.on_wake(wake),
-                Err(error) => Err(error.into()),
-            };
-            if let Err(ending) = done {
-                return ending;
+            // These are rare. The task of every connection would have room for them.
+            if is_due {
+                Box::pin(self.on_timer(io)).await?;
             }
-            if !readable && let Err(ending) = self.catch_up(io).await {
-                return ending;
+            if !readable {
+                Box::pin(self.catch_up(io)).await?;
             }
         }
     }
@@ -404,6 +413,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let has_more = self.handle_packets(&mut completed);
         // Also if the connection ends: a DISCONNECT may follow the last PUBACK at once.
         self.report_completed(&mut completed);
+        if self.pace.as_deref_mut().is_some_and(Pace::is_first_pause) {
+            let _span = self.enter_span();
+            info!("the client exceeds its rates and is slowed down; later pauses are not logged");
+        }
         has_more
     }
 

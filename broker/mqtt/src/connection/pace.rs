@@ -19,7 +19,6 @@ use covey_contract::rate::{Bucket, Rate};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use tracing::info;
 
 use super::Context;
 use super::quota::Seat;
@@ -100,7 +99,6 @@ impl Pace {
             self.next_publish = if rest.is_empty() {
                 NextPublish::Admitted
             } else {
-                self.log_pause();
                 NextPublish::Waiting(Box::pin(take_from_each(rest, size)))
             };
         }
@@ -140,14 +138,12 @@ impl Pace {
         let wait = self.publishes.iter().chain(&self.bytes).map(|bucket| bucket.wait(now)).max().unwrap_or_default();
         if !wait.is_zero() {
             self.paused_until = Some(now + wait);
-            self.log_pause();
         }
     }
 
-    fn log_pause(&mut self) {
-        if !std::mem::replace(&mut self.is_logged, true) {
-            info!("the client exceeds its rates and is slowed down; later pauses are not logged");
-        }
+    /// Returns `true` once, when the client is paused for the first time.
+    pub(super) fn is_first_pause(&mut self) -> bool {
+        self.is_paused() && !std::mem::replace(&mut self.is_logged, true)
     }
 
     /// Returns whether the client is not read now.

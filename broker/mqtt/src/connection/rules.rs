@@ -102,7 +102,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     fn remove_revoked(&mut self, revoked: Vec<MqttStr>) {
         let Some(first) = revoked.first() else { return };
-        let filter = cut(&first, NAME_BYTES);
+        let (_span, filter) = (self.enter_span(), cut(&first, NAME_BYTES));
         info!(count = revoked.len(), ?filter, "subscriptions revoked");
         self.record("subscribe", first, "the rules no longer allow it: the subscription was removed");
         for filter in &revoked {

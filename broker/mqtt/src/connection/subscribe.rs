@@ -116,7 +116,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn log_filters_beyond_limits(&self, reasons: &[ReasonCode]) {
         let count = reasons.iter().filter(|reason| **reason == ReasonCode::QuotaExceeded).count();
         if count > 0 {
-            let user = cut(&self.principal.name(), NAME_BYTES);
+            let (_span, user) = (self.enter_span(), cut(&self.principal.name(), NAME_BYTES));
             log_limited!(INFO, user, count, "subscriptions refused: the session or the cluster is at a limit");
         }
     }

@@ -188,7 +188,7 @@ pub(super) struct Output {
     bytes: BytesMut,
     version: ProtocolVersion,
     /// Maximum packet size of the client in bytes.
-    limit: usize,
+    limit: u32,
     /// Whether bytes were written and not flushed.
     unflushed: bool,
     /// Time since which the stream accepts no bytes although some are waiting.
@@ -200,7 +200,7 @@ pub(super) struct Output {
 impl Output {
     /// Creates an output that encodes for `version` and queues no packet larger than `limit` bytes.
     pub(super) fn new(version: ProtocolVersion, limit: Option<u32>) -> Self {
-        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let limit = limit.unwrap_or(u32::MAX);
         Self {
             earlier: VecDeque::new(),
             bytes: BytesMut::new(),
@@ -222,7 +222,7 @@ impl Output {
             self.bytes.reserve(FIRST_OUTPUT);
         }
         encode(packet, self.version, &mut self.bytes)?;
-        if self.bytes.len() - begin > self.limit {
+        if self.bytes.len() - begin > self.limit as usize {
             self.bytes.truncate(begin);
             return Err(Unsent::TooLarge);
         }
@@ -239,7 +239,7 @@ impl Output {
         following: impl FnOnce() -> usize,
     ) -> Result<(), Unsent> {
         let size = publish.encoded_len(self.version)?;
-        if size > self.limit {
+        if size > self.limit as usize {
             return Err(Unsent::TooLarge);
         }
         if publish.payload.len() >= SHARED_PAYLOAD {
@@ -377,13 +377,13 @@ impl Progress {
 }
 
 /// Waits until everything is written or, if `read` is set, until bytes were read.
-pub(super) async fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
+pub(super) fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
     io: &mut IO,
     input: &mut Input,
     output: &mut Output,
     read: bool,
-) -> io::Result<Progress> {
-    poll_fn(|cx| {
+) -> impl Future<Output = io::Result<Progress>> {
+    poll_fn(move |cx| {
         if !output.is_idle()
             && let Poll::Ready(done) = output.poll_write(io, cx)
         {
@@ -395,7 +395,6 @@ pub(super) async fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
         let count = ready!(input.poll_read(io, cx))?;
         Poll::Ready(Ok(Progress::of_read(count)))
     })
-    .await
 }
 
 /// Writes as much as the stream accepts without waiting.

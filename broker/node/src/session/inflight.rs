@@ -111,7 +111,7 @@ pub(crate) struct Full;
 #[derive(Debug)]
 pub(crate) struct Queue {
     /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`].
-    window: usize,
+    window: u16,
     /// Messages that were not sent yet, oldest first. Boxed, since the queue keeps its capacity.
     waiting: VecDeque<Box<Delivery>>,
     /// Bytes of the messages in `waiting`.
@@ -120,20 +120,20 @@ pub(crate) struct Queue {
     unacknowledged: BTreeMap<PacketId, usize>,
     /// Their sum.
     unacknowledged_bytes: usize,
-    /// Number from which the last packet id was derived.
-    last: u64,
+    /// The last packet id, from which the next one is derived.
+    last: u16,
 }
 
 impl Queue {
     /// Returns an empty queue for a client with this Receive Maximum.
     pub(crate) fn new(window: u16) -> Self {
         Self {
-            window: usize::from(window.clamp(1, MAX_WINDOW)),
+            window: window.clamp(1, MAX_WINDOW),
             waiting: VecDeque::new(),
             bytes: 0,
             unacknowledged: BTreeMap::new(),
             unacknowledged_bytes: 0,
-            last: 0,
+            last: 1,
         }
     }
 
@@ -171,8 +171,8 @@ impl Queue {
     /// Returns the next packet id that is not in use.
     fn free_packet(&mut self) -> Option<PacketId> {
         loop {
-            self.last += 1;
-            let packet = packet_of(self.last)?;
+            let packet = packet_of(self.last.into())?;
+            self.last = packet.get();
             if !self.unacknowledged.contains_key(&packet) {
                 return Some(packet);
             }
@@ -186,7 +186,7 @@ impl Queue {
 
     /// Returns whether the client may get another message now.
     fn may_send(&self) -> bool {
-        self.unacknowledged.len() < self.window && self.unacknowledged_bytes < WINDOW_BYTES
+        self.unacknowledged.len() < usize::from(self.window) && self.unacknowledged_bytes < WINDOW_BYTES
     }
 
     /// Ends a delivery. Returns `false` for an unknown packet id.

@@ -65,7 +65,6 @@ pub struct Surveyed {
 
 /// State of a session on this node.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each transient connection an allocation")]
 pub(super) enum SessionState {
     /// Queue and subscriptions are in the shard; here is what was sent and not acknowledged.
     Durable(Inflight),

@@ -68,7 +68,12 @@ async fn an_idle_connection_holds_no_large_buffer_on_any_listener() -> Result<()
         let (others, after) = (open(count).await?, memory(pid, "RssAnon:")?);
         let each = after.saturating_sub(before) / count;
         println!("{protocol}: {each} bytes for each of {count} connections");
-        let most = if has_tls { 20 << 10 } else { 8 << 10 } + if count < MANY { SLACK } else { 0 };
+        let most = if count < MANY { SLACK } else { 0 }
+            + match (has_tls, has_web_socket) {
+                (true, _) => 20 << 10,
+                (false, true) => 8 << 10,
+                (false, false) => 5 << 10,
+            };
         assert!(each <= most, "{protocol}: {each} bytes");
         drop((first, others));
         local.stop().await?;

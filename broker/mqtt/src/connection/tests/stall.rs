@@ -249,7 +249,7 @@ async fn the_task_of_a_connection_is_small() {
     let (_near, far) = tokio::io::duplex(64);
     let size = size_of_val(&serve(far, bench.arrival(), Arc::clone(&bench.context)));
     let open = size_of::<crate::connection::open::Connection<super::Node, super::Rules>>();
-    assert!(size + open <= 1792, "{size} and {open} bytes");
+    assert!(size + open <= 1536, "{size} and {open} bytes");
 }
 
 #[tokio::test(start_paused = true)]

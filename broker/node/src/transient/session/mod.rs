@@ -40,8 +40,8 @@ pub(crate) struct TransientSession {
     subscriptions: BTreeMap<MqttStr, Filter>,
     /// Subscriptions that await retained messages.
     awaiting: BTreeMap<MqttStr, Awaiting>,
-    /// Live copies that were delivered meanwhile.
-    live: LiveCopies,
+    /// Live copies that were delivered meanwhile; `None` if there are none.
+    live: Option<Box<LiveCopies>>,
     /// Highest retained index of a retained message that was sent; 0 before the first one.
     newest_retained: u64,
     /// Number of the last SUBSCRIBE that asked for retained messages.
@@ -141,7 +141,7 @@ impl TransientSession {
             receiving: BTreeSet::new(),
             subscriptions: BTreeMap::new(),
             awaiting: BTreeMap::new(),
-            live: LiveCopies::default(),
+            live: None,
             newest_retained: 0,
             last_request: 0,
             requests: BTreeMap::new(),
@@ -152,7 +152,8 @@ impl TransientSession {
 
     fn charge_records(&mut self) {
         let repeated = self.requests.len().saturating_sub(self.awaiting.len());
-        self.records.set(self.live.bytes + RECORD_BYTES * (self.live.topics.len() + repeated));
+        let live = self.live.as_ref().map_or(0, |live| live.bytes + RECORD_BYTES * live.topics.len());
+        self.records.set(live + RECORD_BYTES * repeated);
     }
 
     /// Reserves the packet id of a QoS 2 publish. Returns `false` if it was reserved and not released.
@@ -256,7 +257,7 @@ impl TransientSession {
         let awaiting = self.awaiting.get(&request.wanted.filter);
         match awaiting.filter(|awaiting| awaiting.requests.contains(&request.number)) {
             None => Admission::Unwanted,
-            Some(_) if self.live.replaces(request, found) => Admission::Outdated,
+            Some(_) if self.live.as_ref().is_some_and(|live| live.replaces(request, found)) => Admission::Outdated,
             Some(_) if self.queue.has_room() => Admission::Send,
             Some(_) => Admission::Wait,
         }
@@ -286,7 +287,7 @@ impl TransientSession {
     /// Forgets the live copies if no subscription awaits retained messages any more.
     fn end_awaiting(&mut self) {
         if self.awaiting.is_empty() {
-            self.live = LiveCopies::default();
+            self.live = None;
         }
         self.charge_records();
     }
@@ -302,7 +303,7 @@ impl TransientSession {
     pub(crate) fn note_live_copy(&mut self, name: &SplitName<'_>, index: u64) {
         let mut filters = self.awaiting.keys();
         if filters.len() > COMPARED_FILTERS || filters.any(|filter| name.is_matched_by(filter.as_bytes())) {
-            self.live.note(name.as_str(), index, self.last_request);
+            self.live.get_or_insert_default().note(name.as_str(), index, self.last_request);
             self.charge_records();
         }
     }

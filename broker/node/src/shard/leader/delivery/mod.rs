@@ -151,7 +151,8 @@ impl Deliveries {
             return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
         }
         let known = self.sessions.get(&id).is_some_and(|known| known.link == link && known.owner == held.owner);
-        if !known {
+        // The messages of a transient session do not pass through its shard.
+        if !known && session.profile.durable {
             self.sessions.insert(
                 id,
                 Outgoing {
