@@ -10,15 +10,19 @@
 //! take at the same time.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
+
+use crate::crowding;
 
 /// Bytes that a connection may hold in each direction, however much the node holds.
 pub const ALLOWANCE: usize = 16 << 10;
 /// Most bytes of QoS 0 messages that wait for a connection; one message of any size may wait alone.
 const MAX_QOS0_BYTES: usize = 1 << 20;
+/// Bytes of those messages from which on their senders yield. Each is charged at least 256, so that is about half of their highest number.
+const CROWDED_BYTES: usize = 128 << 10;
 /// Bytes of a message that the node is charged for each receiver. It is charged for the rest once.
 const UNSHARED_BYTES: usize = 1 << 10;
 
@@ -148,6 +152,8 @@ struct Waiting {
     bytes: AtomicUsize,
     /// Of messages that may be dropped.
     qos0_bytes: AtomicUsize,
+    /// True while the socket of the connection takes no bytes.
+    is_blocked: AtomicBool,
 }
 
 impl Waiting {
@@ -209,7 +215,8 @@ impl Drop for Records {
 impl Backlog {
     /// Returns the empty backlog of a connection on a node with this budget.
     pub fn new(node: Budget) -> Self {
-        Self(Arc::new(Waiting { node, bytes: AtomicUsize::new(0), qos0_bytes: AtomicUsize::new(0) }))
+        let (bytes, qos0_bytes, is_blocked) = Default::default();
+        Self(Arc::new(Waiting { node, bytes, qos0_bytes, is_blocked }))
     }
 
     /// Returns the budget of the node.
@@ -241,6 +248,19 @@ impl Backlog {
             || (waiting == 0 && !self.node().is_exhausted())
             || (waiting + bytes <= MAX_QOS0_BYTES && !self.node().is_exceeded());
         fits.then(|| self.take(bytes, true))
+    }
+
+    /// Notes whether the connection waits for its client to read.
+    pub(crate) fn set_blocked(&self, is_blocked: bool) {
+        self.0.is_blocked.store(is_blocked, Relaxed);
+    }
+
+    /// Reports [`crowding`] if many QoS 0 messages wait only for their connection to run. A slow client must not slow down their
+    /// senders. Call it after such a message was queued.
+    pub fn report_crowding(&self) {
+        if self.0.qos0_bytes.load(Relaxed) > CROWDED_BYTES && !self.0.is_blocked.load(Relaxed) {
+            crowding::report();
+        }
     }
 
     fn take(&self, bytes: usize, is_qos0: bool) -> Room {

@@ -7,6 +7,7 @@
 
 pub mod budget;
 pub mod connection;
+pub mod crowding;
 pub mod events;
 pub mod listener;
 pub mod session;

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use covey_mqtt::crowding;
 use tokio::time::Instant;
 
 /// Time of work after which other tasks run.
@@ -15,14 +16,31 @@ pub(crate) const TURN: Duration = Duration::from_millis(2);
 pub(crate) struct Turn(Duration);
 
 impl Turn {
-    /// Does a piece of work. Yields before it if the earlier pieces have taken a [`TURN`].
+    /// Does a piece of work. Yields before it if the earlier pieces have taken a [`TURN`], or have caused [`crowding`].
     pub(crate) async fn run<T>(&mut self, work: impl FnOnce() -> T) -> T {
         if self.0 >= TURN {
             tokio::task::yield_now().await;
             self.0 = Duration::ZERO;
         }
-        let (began, done) = (Instant::now(), work());
-        self.0 += began.elapsed();
+        let (began, (done, is_crowded)) = (Instant::now(), crowding::watch(work));
+        self.0 += if is_crowded { TURN } else { began.elapsed() };
         done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use covey_mqtt::budget::{Backlog, Budget};
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_yields_after_it_has_crowded_a_connection() {
+        let (mut turn, backlog) = (Turn::default(), Backlog::new(Budget::new(1 << 20)));
+        let mut yields = || turn.run(|| backlog.report_crowding()).now_or_never().is_none();
+        assert_eq!([yields(), yields()], [false, false]);
+        let _waiting = backlog.admit_qos0(200_000);
+        assert_eq!([yields(), yields()], [false, true]);
     }
 }

@@ -315,8 +315,18 @@ impl Client {
     /// # Errors
     /// Fails if the connection ended.
     pub async fn send(&mut self, packet: &Packet) -> Result<()> {
+        self.send_all([packet]).await
+    }
+
+    /// Sends packets in one write.
+    ///
+    /// # Errors
+    /// Fails if the connection ended.
+    pub async fn send_all(&mut self, packets: impl IntoIterator<Item = &Packet>) -> Result<()> {
         let mut bytes = BytesMut::new();
-        encode(packet, V5, &mut bytes)?;
+        for packet in packets {
+            encode(packet, V5, &mut bytes)?;
+        }
         Ok(self.stream.write_all(&bytes).await?)
     }
 

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use tokio::task::coop::has_budget_remaining;
 use tokio::time::Instant;
 
 use super::close::Ending;
@@ -110,6 +111,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Ends a connection that is behind while the budget is exhausted.
     pub(super) fn charge_memory(&mut self) -> Result<(), Ending> {
         self.memory.records.set(self.aliases.bytes());
+        // A write also stalls when the task has used up its turn.
+        self.memory.backlog.set_blocked(self.output.stalled().is_some() && has_budget_remaining());
         let is_behind = self.is_behind();
         let node = self.memory.backlog.node();
         // A paused client is not behind, so it would keep the room for as long as its rates make it wait.

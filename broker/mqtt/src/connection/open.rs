@@ -42,8 +42,8 @@ use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodbye};
 use super::{Context, span_of};
 use crate::budget::Backlog;
-use crate::events;
 use crate::session::{Event, Session, Sessions};
+use crate::{crowding, events};
 
 /// Most packets that are handled in one turn. One read can bring thousands, which would delay all other tasks of the
 /// thread.
@@ -297,7 +297,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             // One value for the whole wait, because other threads change the node's memory. The end of the stream must not be read
             // while packets are buffered, and nothing else wakes the loop for those.
             let readable = self.is_readable();
-            if !self.checks.is_empty() || (has_more && readable) {
+            if !self.checks.is_empty() || (has_more && readable) || self.input.end_run() {
                 yield_now().await;
                 continue;
             }
@@ -450,8 +450,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if let Some(pace) = &mut self.pace {
                 pace.count(&packet, size, omitted);
             }
-            self.on_packet(packet, size, completed)?;
-            if began.elapsed() >= TURN {
+            let (handled, is_crowded) = crowding::watch(|| self.on_packet(packet, size, completed));
+            handled?;
+            if is_crowded || began.elapsed() >= TURN {
                 break;
             }
         }

@@ -25,6 +25,8 @@ use crate::budget::ALLOWANCE;
 const STACK_READ: usize = 8 * 1024;
 /// Bytes of a read after an incomplete packet.
 const HEAP_READ: usize = 16 * 1024;
+/// Packets after which the connection of a client that sends without a pause yields. The runtime would let it do 128 reads.
+const RUN_PACKETS: u32 = 256;
 /// Bytes that an empty output reserves, so that it does not grow several times for the acknowledgements of one turn.
 const FIRST_OUTPUT: usize = 256;
 /// Unsent bytes above which a connection handles no more events or packets.
@@ -50,7 +52,9 @@ pub(super) struct Input {
     /// Most bytes that may be buffered.
     limit: usize,
     /// Largest packet in bytes that the decoder accepts.
-    max_packet_size: usize,
+    max_packet_size: u32,
+    /// Packets that were decoded since the stream had no bytes, or since [`Input::end_run`] returned `true`.
+    run: u32,
 }
 
 impl Input {
@@ -60,7 +64,7 @@ impl Input {
         let limit = usize::try_from(max_packet_size).unwrap_or(usize::MAX);
         let decoder = Decoder::new(limit).with_connect_limit(connect_size_max);
         let decoder = decoder.with_forwarded_user_properties(USER_PROPERTIES_MAX);
-        Self { decoder, bytes: BytesMut::new(), limit: FIRST_READ, max_packet_size: limit }
+        Self { decoder, bytes: BytesMut::new(), limit: FIRST_READ, max_packet_size, run: 0 }
     }
 
     /// Returns the size in bytes of the first packet if it has filled the bytes that may be buffered. The decoder has accepted its size by then.
@@ -105,14 +109,15 @@ impl Input {
     /// each could fill the budget, and none could go on.
     pub(super) fn reserve_packet(&mut self) {
         // The decoder may not have seen the size yet.
-        let size = self.large_packet().unwrap_or(0).min(self.max_packet_size);
+        let size = self.large_packet().unwrap_or(0).min(self.max_packet_size as usize);
         self.bytes.reserve((size + HEAP_READ).saturating_sub(self.bytes.len()));
     }
 
     /// Returns the size in bytes of the next packet if it is a PUBLISH that is not too large, and all of it or [`STACK_READ`] is
     /// buffered. A header alone would cost its sender nothing.
     pub(super) fn next_publish(&self) -> Option<usize> {
-        let has_begun = |size: &usize| *size <= self.max_packet_size && self.bytes.len() >= STACK_READ.min(*size);
+        let has_begun =
+            |size: &usize| *size <= self.max_packet_size as usize && self.bytes.len() >= STACK_READ.min(*size);
         Decoder::announced_publish(&self.bytes).filter(has_begun)
     }
 
@@ -132,6 +137,7 @@ impl Input {
         }
         let packet = self.decoder.decode(&mut self.bytes)?;
         let size = before - self.bytes.len();
+        self.run = self.run.saturating_add(packet.is_some().into());
         if self.bytes.is_empty() {
             self.bytes = BytesMut::new();
         } else if size > ALLOWANCE {
@@ -139,6 +145,13 @@ impl Input {
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
         Ok(packet.map(|packet| (packet, size)))
+    }
+
+    /// Returns `true` after each [`RUN_PACKETS`] that have come without a pause.
+    pub(super) fn end_run(&mut self) -> bool {
+        let is_long = self.run >= RUN_PACKETS;
+        self.run %= RUN_PACKETS;
+        is_long
     }
 
     /// Reads once and returns the number of bytes; 0 means the end of the stream.
@@ -392,8 +405,11 @@ pub(super) fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
         if !read {
             return Poll::Pending;
         }
-        let count = ready!(input.poll_read(io, cx))?;
-        Poll::Ready(Ok(Progress::of_read(count)))
+        let read = input.poll_read(io, cx);
+        if read.is_pending() {
+            input.run = 0;
+        }
+        read.map_ok(Progress::of_read)
     })
 }
 

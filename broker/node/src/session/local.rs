@@ -130,7 +130,11 @@ impl LocalSession {
     /// Sends a QoS 0 message if there is room; returns whether there was.
     pub(super) fn send_qos0(&self, mut delivery: Box<Delivery>) -> bool {
         self.take_room(&mut delivery, Backlog::admit_qos0);
-        delivery.room.is_some() && self.events.offer(Event::Deliver(delivery), MAX_QOS0_QUEUED)
+        let is_sent = delivery.room.is_some() && self.events.offer(Event::Deliver(delivery), MAX_QOS0_QUEUED);
+        if is_sent {
+            self.backlog.report_crowding();
+        }
+        is_sent
     }
 
     /// Asks the connection for its subscriptions. Like QoS 0 messages, the question is dropped if many events wait.

@@ -6,6 +6,7 @@ mod alerts;
 mod amplification;
 mod bench;
 mod budget;
+mod bursts;
 mod by_hand;
 mod certificates;
 mod crash;

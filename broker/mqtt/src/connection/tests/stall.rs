@@ -307,3 +307,31 @@ async fn the_end_of_the_stream_is_noticed_between_two_large_messages() {
     }
     assert!(messages <= 2, "{messages} messages came before the close");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_sends_without_a_pause_lets_other_tasks_run() {
+    let bench = Bench::new();
+    let mut client = Client::new(bench.stream(1 << 20), V5);
+    client.send(Packet::Connect(Box::new(connect(V5)))).await;
+    client.connack().await;
+    // Fewer of them fit into one read than a turn may handle.
+    let packet = Packet::Publish(Publish { payload: vec![0; 400].into(), ..publish(QoS::AtMostOnce, 0) });
+    client.send_all(vec![packet; 2000]).await;
+    let handled = tokio::spawn(async move { bench.fake.calls().len() }).await.unwrap();
+    assert!((1..=320).contains(&handled), "{handled}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn senders_yield_for_a_connection_with_many_messages_unless_it_waits_for_its_client() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    let is_crowded = || crate::crowding::watch(|| bench.fake.backlog.report_crowding()).1;
+    assert!(!is_crowded());
+    let _waiting = bench.fake.backlog.admit_qos0(150_000).unwrap();
+    assert!(is_crowded());
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 300_000))).await;
+    behind_ready_tasks().await;
+    assert!(!is_crowded(), "the stream is full");
+    client.recv().await;
+    assert!(is_crowded());
+}
