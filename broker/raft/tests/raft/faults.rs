@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::harness::{GROUP, PATIENCE, POISON, TestCluster, UNREADABLE, command, eventually, members, parse, quiet};
 use covey_contract::config::Raft as Timing;
 use covey_raft::{ChangeError, ProposeError, RaftGroups, ReadError, Tuning};
+use covey_types::NodeId;
 
 type Nodes = Arc<RwLock<BTreeMap<u64, RaftGroups>>>;
 
@@ -111,7 +112,16 @@ async fn a_leader_that_is_gone_is_replaced_before_the_election_timeout() {
     cluster.write(GROUP, command(1, 1, 0)).await;
     let old = cluster.leader(GROUP).await;
     cluster.converged(GROUP).await;
-    let is_watched = || (1..=3).all(|id| id == old || cluster.net.watching.read().contains(&(id, old)));
+    // Each group begins to watch by itself, once it knows the members.
+    let followed = |id| {
+        cluster
+            .groups
+            .iter()
+            .filter(|group| cluster.cluster(id).leadership(**group).borrow().leader == Some(NodeId::new(old)))
+            .count()
+    };
+    let watching = |id| cluster.net.watching.read().get(&(id, old)).map(|clones| Arc::strong_count(clones) - 1);
+    let is_watched = || (1..=3).all(|id| id == old || watching(id) == Some(followed(id)));
     eventually("the followers do not watch the leader", is_watched).await;
     cluster.net.cut(old);
     let new = cluster.leader_where(GROUP, |id| id != old);

@@ -30,8 +30,8 @@ pub(crate) struct Net {
     pub(crate) without_entries: RwLock<BTreeSet<u64>>,
     /// Pairs of nodes: the first one's connection for watching the second one has ended, all others work.
     pub(crate) unwatched: RwLock<BTreeSet<(u64, u64)>>,
-    /// Pairs whose first node has begun to watch its connection to the second.
-    pub(crate) watching: RwLock<BTreeSet<(u64, u64)>>,
+    /// By pair of nodes: each group of the first one that watches the second one holds a clone.
+    pub(crate) watching: RwLock<BTreeMap<(u64, u64), Arc<()>>>,
     /// Nodes that take 200 ms for each request with large entries.
     pub(crate) slow: RwLock<BTreeSet<u64>>,
     pub(crate) snapshots_sent: AtomicUsize,
@@ -96,7 +96,7 @@ impl Channels for Wire {
             if !self.watches(node) {
                 return Err("not reachable".into());
             }
-            self.net.watching.write().insert((self.node, node.get()));
+            let _watching = Arc::clone(self.net.watching.write().entry((self.node, node.get())).or_default());
             while self.watches(node) {
                 sleep(Duration::from_millis(10)).await;
             }
