@@ -58,3 +58,14 @@ func TestAGoalIsMetOnlyOnTheRightSideOfItsBound(t *testing.T) {
 		t.Fatal(verdicts)
 	}
 }
+
+func TestPairsAreComparedWithinEachRound(t *testing.T) {
+	var all table
+	for _, pair := range [][2]time.Duration{{10, 9}, {40, 36}, {20, 10}} {
+		all.add(nameBefore+oneNode, "case", 0, outcome{CPU: pair[0]}, nil)
+		all.add(nameNow+oneNode, "case", 0, outcome{CPU: pair[1]}, nil)
+	}
+	if got := spread(all.pairedRatios("case", oneNode, cpu)); got != "0.90 (0.50 to 0.90)" {
+		t.Fatal(got)
+	}
+}

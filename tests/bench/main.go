@@ -27,6 +27,7 @@ type options struct {
 	pauses      int
 	growth      string // directory for the pictures; empty unless growth is measured
 	backlog     int
+	paired      bool
 }
 
 func main() {
@@ -39,6 +40,7 @@ func main() {
 	flag.StringVar(&o.programs.covey, "covey", "", "Covey's `binary`; empty: Covey is not measured")
 	flag.StringVar(&o.programs.before, "before", "", "an earlier `binary` of Covey, to compare with")
 	flag.IntVar(&o.programs.rounds, "rounds", 1, "how `often` Covey is measured; the comparison takes the medians")
+	flag.BoolVar(&o.paired, "paired", false, "load Covey and the binary of -before at the same time, and compare only their processor time")
 	flag.BoolVar(&o.programs.tls, "tls", false, "compare one node of Covey over TCP and over TLS")
 	flag.StringVar(&o.directory, "dir", "", "`directory` for the brokers' data, on the disk to be measured")
 	flag.DurationVar(&o.duration, "duration", 3*time.Second, "`time` of each case, after half a second of warm-up")
@@ -95,6 +97,9 @@ func (o options) run() ([]string, error) {
 	}
 	if o.growth != "" {
 		return o.measureGrowth(directory)
+	}
+	if o.paired {
+		return o.measurePaired(directory)
 	}
 	var all table
 	for _, candidate := range o.programs.candidates() {
