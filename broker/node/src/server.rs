@@ -6,6 +6,7 @@ use std::sync::Arc;
 use covey_contract::proto::peer_server::{Peer, PeerServer};
 use covey_contract::proto::{self, Frame};
 use covey_raft::{MAX_MESSAGE, RaftGroups};
+use covey_types::GroupId;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -65,6 +66,13 @@ impl Peer for PeerService {
     }
 
     async fn raft(&self, request: Request<proto::RaftRequest>) -> Result<Response<proto::RaftReply>, Status> {
+        // After a vote a replica takes the first members only from a leader, which may fail before it has sent them.
+        let lacks_members = |group| self.raft.status(GroupId::new(group)).voters.is_empty();
+        if self.membership.identity().cluster().is_none()
+            && u16::try_from(request.get_ref().group).is_ok_and(lacks_members)
+        {
+            return Err(Status::failed_precondition("this node is in no cluster yet"));
+        }
         self.raft.serve_raft(request.into_inner()).await.map(Response::new)
     }
 

@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::formation::founder;
 use super::group::{Group, NodeContext};
+use super::leadership::unless_replaced;
 use super::raft::{Types, Vote};
 
 /// Time that a voter has for its campaign before the next one begins. An election takes two round trips and an fsync.
@@ -58,8 +60,16 @@ impl Heard {
     }
 }
 
-/// Watches the leaders of one group. Ends when the group stops.
+/// Campaigns if the group is new, and then watches its leaders. Ends when the group stops.
 pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
+    // Neither a campaign nor a connection to the leader is possible without the members.
+    let wait = group.raft.wait(None);
+    let Ok(known) = wait.metrics(|metrics| metrics.membership_config.log_id().is_some(), "members").await else {
+        return;
+    };
+    if group.replace(context.node, founder(known.membership_config.membership().voter_ids())).await.is_err() {
+        return;
+    }
     let mut leadership = group.leadership.clone();
     loop {
         let leader = leadership.borrow_and_update().leader.filter(|leader| *leader != context.node);
@@ -110,7 +120,15 @@ impl Group {
         voters.rotate_left(first);
         let turns = (0..).zip(&voters).find(|(_, voter)| **voter == node).map(|(turns, _)| turns);
         let (Some(turns), Ok(all)) = (turns, u32::try_from(voters.len())) else { return Ok(()) };
-        tracing::info!(group = %self.id, leader = %gone, "lost the connection to the leader; starting an election");
+        if vote.leader_id.term > 0 {
+            tracing::info!(group = %self.id, leader = %gone, "lost the connection to the leader; starting an election");
+        }
+        // The successor has to be watched from its election on.
+        unless_replaced(self.leadership.clone(), gone, self.campaign(vote, turns, all)).await.unwrap_or(Ok(()))
+    }
+
+    /// Waits for `turns` turns, and then campaigns once in `all` turns while this node's vote is `vote`.
+    async fn campaign(&self, vote: Vote, turns: u32, all: u32) -> Result<(), Fatal<Types>> {
         sleep(TURN * turns).await;
         for _ in 0..ROUNDS {
             // Another vote: somebody is elected, or about to be.

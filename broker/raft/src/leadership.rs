@@ -10,6 +10,7 @@ use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::formation::elected;
 use super::group::{NodeContext, chain};
 use super::raft::{LeaderId, Raft};
 use super::types::Leadership;
@@ -45,7 +46,7 @@ impl Watcher {
         loop {
             let (state, leader_id, leader) = {
                 let server = server.borrow_watched();
-                (server.state, server.vote.leader_id, server.current_leader)
+                (server.state, server.vote.leader_id, elected(server.current_leader, server.vote.leader_id.term))
             };
             // With an applied entry of this leader in this term, the state machine has everything before it.
             let is_ready = state == ServerState::Leader && *self.applied_leader.borrow_and_update() == Some(leader_id);

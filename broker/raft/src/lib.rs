@@ -19,6 +19,7 @@ mod driver;
 mod failover;
 #[cfg(test)]
 mod format;
+mod formation;
 mod group;
 mod heartbeats;
 mod leadership;
@@ -53,7 +54,7 @@ use covey_contract::config::{Raft as Timing, Storage};
 use covey_log::segment::Log;
 use covey_supervise::Supervisor;
 use covey_types::{GroupId, NodeId};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join_all};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -224,7 +225,7 @@ impl RaftGroups {
     }
 
     /// Forms every group with these voters. Called on every listed node with the same members; a group that has
-    /// members is left as it is.
+    /// members is left as it is. Before the call, a replica without members must get no request for its vote.
     ///
     /// # Errors
     /// Returns [`InitializeError`] if this node is not listed, or a group does not run or refuses.
@@ -236,20 +237,10 @@ impl RaftGroups {
             if !members.contains_key(&self.node()) {
                 return Err(InitializeError::NotListed);
             }
-            for id in self.groups() {
-                self.group(id).ok_or(InitializeError::Stopped)?.initialize(members).await?;
-            }
-            Ok(())
-        })
-    }
-
-    /// Returns whether the group has members: it was formed here, or its leader has sent entries to this node.
-    pub fn is_initialized(&self, group: GroupId) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            match self.group(group) {
-                Some(group) => group.raft.is_initialized().await.unwrap_or(false),
-                None => false,
-            }
+            // All at once: a replica that votes before it has the entry gets that only from the winner.
+            let initialize =
+                |id| async move { self.group(id).ok_or(InitializeError::Stopped)?.initialize(members).await };
+            try_join_all(self.groups().into_iter().map(initialize)).await.map(drop)
         })
     }
 

@@ -1,4 +1,4 @@
-//! Membership and leadership of a group: formation, growth, replacement and transfer.
+//! Membership and leadership of a group: growth, replacement and transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::group::{Group, chain};
 use super::raft::Types;
-use super::types::{ChangeError, InitializeError, Member};
+use super::types::{ChangeError, Member};
 
 /// Most entries that a learner may lack to become a voter; it gets the rest while the change is committed.
 const CLOSE: u64 = 1_000;
@@ -34,25 +34,6 @@ fn refused(error: WriteError) -> ChangeError {
 }
 
 impl Group {
-    /// Forms the group with these voters. A group that has members is left as it is.
-    pub(super) async fn initialize(&self, members: &BTreeMap<NodeId, Member>) -> Result<(), InitializeError> {
-        let initialized = self.raft.is_initialized().await.map_err(|_| InitializeError::Stopped)?;
-        if initialized {
-            return Ok(());
-        }
-        match self.raft.initialize(members.clone()).await {
-            Err(RaftError::APIError(openraft::errors::InitializeError::NotInMembers(_))) => {
-                Err(InitializeError::NotListed)
-            }
-            Err(RaftError::APIError(openraft::errors::InitializeError::InvalidMembership(error))) => {
-                Err(InitializeError::Refused { group: self.id, reason: chain(&error) })
-            }
-            // Not allowed: an entry or a vote of another member arrived in the meantime.
-            Ok(()) | Err(RaftError::APIError(openraft::errors::InitializeError::NotAllowed(_))) => Ok(()),
-            Err(RaftError::Fatal(_)) => Err(InitializeError::Stopped),
-        }
-    }
-
     /// Changes the members, and gives up when this node does not lead.
     ///
     /// openraft answers a change only when its entry is applied or removed from this node's log. If the next leader removes this

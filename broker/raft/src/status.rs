@@ -6,6 +6,7 @@ use covey_types::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
+use super::formation::elected;
 use super::group::Group;
 use super::raft::LogId;
 use super::types::{GroupStatus, Member};
@@ -41,7 +42,7 @@ impl Group {
         let silent = answers.filter(|(_, sent)| sent.as_ref().is_none_or(|sent| sent.elapsed() > self.election_max));
         GroupStatus {
             term: metrics.current_term,
-            leader: metrics.current_leader,
+            leader: elected(metrics.current_leader, metrics.current_term),
             commit: index(metrics.cluster_committed.max(metrics.local_committed)),
             applied: *self.progress.applied.borrow(),
             last,

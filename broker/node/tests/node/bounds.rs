@@ -42,7 +42,6 @@ fn majority_of_first_shard(cluster: &TestCluster) -> (Vec<usize>, u16, usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_without_a_majority_holds_one_window_of_joins_however_often_members_connect() {
     let mut cluster = TestCluster::formed(5).await;
-    cluster.settled().await;
     let (stopped, sound, here) = majority_of_first_shard(&cluster);
     for ordinal in &stopped {
         cluster.stop(*ordinal).await;
@@ -70,7 +69,6 @@ async fn a_shard_without_a_majority_holds_one_window_of_joins_however_often_memb
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_without_a_majority_holds_one_window_however_often_publishers_connect_and_stops_no_other() {
     let mut cluster = TestCluster::formed(5).await;
-    cluster.settled().await;
     let (stopped, sound, here) = majority_of_first_shard(&cluster);
     let mut workers = Vec::new();
     for (shard, topic) in [(0, "down"), (sound, "up")] {
@@ -107,7 +105,6 @@ async fn a_shard_without_a_majority_holds_one_window_however_often_publishers_co
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retained_message_whose_connection_ends_at_a_full_window_is_stored_only_if_it_is_routed() {
     let mut cluster = TestCluster::formed(5).await;
-    cluster.settled().await;
     let (stopped, sound, here) = majority_of_first_shard(&cluster);
     let worker = cluster.admitted(here, &clients_of(0, "worker").next().unwrap()).await;
     worker.session.subscribe(vec![filter("down")]).await;
@@ -140,7 +137,6 @@ async fn a_retained_message_whose_connection_ends_at_a_full_window_is_stored_onl
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_will_does_not_wait_for_a_window_that_publishers_have_filled() {
     let mut cluster = TestCluster::formed(5).await;
-    cluster.settled().await;
     let (stopped, sound, here) = majority_of_first_shard(&cluster);
     let mut workers = Vec::new();
     for shard in [0, sound] {

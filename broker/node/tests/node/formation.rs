@@ -1,5 +1,8 @@
 //! Interrupted formations. The operator does not call a node again once its disk has the cluster id.
 
+use std::time::Duration;
+
+use covey_types::GroupId;
 use futures::FutureExt as _;
 
 use crate::test_cluster::{TestCluster, until};
@@ -45,4 +48,34 @@ async fn nodes_that_stopped_before_they_committed_the_members_form_the_cluster()
         cluster.start(ordinal).await;
     }
     cluster.all_serve().await;
+}
+
+/// A node that has voted takes the members only from a leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_do_not_vote_before_they_are_told_and_form_the_cluster_without_the_first() {
+    let mut cluster = TestCluster::fresh(3).await;
+    cluster.nodes[0].as_ref().unwrap().membership.initialize(&cluster.formation()).await.unwrap();
+    let is_elected = until("the node leads", || cluster.node(0).leads(GroupId::META));
+    assert!(tokio::time::timeout(Duration::from_secs(2), is_elected).await.is_err(), "the others have voted");
+    let request = cluster.formation();
+    cluster.stop(0).await;
+    for running in cluster.nodes.iter().flatten() {
+        running.membership.initialize(&request).await.unwrap();
+    }
+    cluster.all_serve().await;
+}
+
+/// Only a leader of meta lets such a node join, so the others may need its vote first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_has_the_members_votes_although_it_has_failed_to_bind_its_disk() {
+    let mut cluster = TestCluster::fresh(3).await;
+    cluster.obstruct(2, "forming");
+    for running in cluster.nodes.iter().flatten().take(2) {
+        running.membership.initialize(&cluster.formation()).await.unwrap();
+    }
+    until("the node has the members", || cluster.node(2).group_status(GroupId::META).applied > 0).await;
+    cluster.lead(GroupId::META, 0).await;
+    cluster.stop(0).await;
+    cluster.lead(GroupId::META, 1).await;
+    assert_eq!(cluster.nodes[2].as_ref().unwrap().membership.identity().cluster(), None);
 }

@@ -120,7 +120,6 @@ async fn a_node_with_an_empty_disk_waits_for_a_majority_and_says_for_which_node(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_of_three_disks_continues_the_cluster_with_all_that_it_had() {
     let mut cluster = TestCluster::formed(3).await;
-    cluster.settled().await;
     subscribe_workers(&cluster).await;
     let publisher = cluster.connect(0, "publisher", 0).await;
     for number in 0..20 {
@@ -338,8 +337,6 @@ async fn a_recovered_node_serves_although_other_groups_know_later_terms_and_epoc
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disks_that_a_recovery_gave_up_are_refused_when_they_turn_up() {
     let mut cluster = TestCluster::formed(3).await;
-    // The nodes serve before each of them has a replica of every group, which a recovery needs.
-    cluster.settled().await;
     let mut found = vec![];
     for ordinal in [0, 1] {
         cluster.stop(ordinal).await;

@@ -24,7 +24,6 @@ async fn publish(publisher: &impl Session, first: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_nodes_become_three_and_five_again_and_no_queued_message_is_lost() {
     let mut cluster = TestCluster::formed(5).await;
-    cluster.settled().await;
     // Client ids of all shards, so that some are on the nodes that leave.
     for worker in 0..WORKERS {
         let worker_session = cluster.connect(worker % 5, &format!("worker-{worker}"), 600).await;

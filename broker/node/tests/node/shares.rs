@@ -78,7 +78,8 @@ async fn what_a_member_leaves_behind_goes_to_another_one() {
     let cluster = TestCluster::formed(3).await;
     let mut first = cluster.connect(0, "first", 600).await;
     first.session.subscribe(vec![filter(SHARE)]).await;
-    let publisher = cluster.connect(1, "publisher", 0).await;
+    // On the same node, so that its later messages follow the end of that member on one link.
+    let publisher = cluster.connect(0, "publisher", 0).await;
     publish(&publisher.session, 0..10).await;
     for number in 0..10 {
         let (payload, packet) = receive(&mut first).await;

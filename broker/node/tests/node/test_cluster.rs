@@ -131,10 +131,11 @@ fn free_ports(count: u16) -> u16 {
 }
 
 impl TestCluster {
-    /// Returns a cluster that is formed and serves.
+    /// Returns a cluster that is formed, has [settled](Self::settled), and serves.
     pub(crate) async fn formed(count: u32) -> Self {
         let mut cluster = Self::fresh(count).await;
         cluster.form().await;
+        cluster.settled().await;
         cluster.all_serve().await;
         cluster
     }
@@ -152,6 +153,7 @@ impl TestCluster {
     pub(crate) async fn with_links(configure: impl FnOnce(&mut Config)) -> Self {
         let mut cluster = Self::build(3, true, configure).await;
         cluster.form().await;
+        cluster.settled().await;
         cluster.all_serve().await;
         cluster
     }
@@ -338,6 +340,11 @@ impl TestCluster {
     pub(crate) fn replace_disk(&mut self, ordinal: usize, disk: TempDir) {
         assert!(self.nodes[ordinal].is_none());
         self.dirs[ordinal] = disk;
+    }
+
+    /// Makes each change of a file on the disk of a node fail.
+    pub(crate) fn obstruct(&self, ordinal: usize, file: &str) {
+        std::fs::create_dir(self.dirs[ordinal].path().join(file)).unwrap();
     }
 
     /// Deletes a file on the disk of a stopped node.

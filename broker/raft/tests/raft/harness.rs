@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes};
 use covey_contract::config::{Raft as Timing, Storage};
 use covey_contract::proto::peer_server::PeerServer;
 use futures::TryStreamExt;
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -189,15 +190,24 @@ impl TestCluster {
         cluster
     }
 
-    /// Starts three nodes, 1 to 3, and forms a cluster of them.
+    /// Starts three nodes, 1 to 3, and waits until each has the entries of a leader in every group.
     pub(crate) async fn form(&mut self) {
+        self.initialize_apart().await;
+        self.net.heal();
+        for group in &self.groups {
+            self.converged(*group).await;
+        }
+    }
+
+    /// Starts three nodes, 1 to 3, and tells them the members. They are cut off from each other.
+    pub(crate) async fn initialize_apart(&mut self) {
         for (id, ordinal) in [(1, 0), (2, 1), (3, 2)] {
             self.start(id, ordinal).await;
         }
         let members = members(&[(1, 0), (2, 1), (3, 2)]);
-        for node in self.nodes.values() {
-            node.cluster.initialize(&members).await.unwrap();
-        }
+        // A broker does not vote before it is told the members.
+        (1..=3).for_each(|id| self.net.cut(id));
+        try_join_all(self.nodes.values().map(|node| node.cluster.initialize(&members))).await.unwrap();
     }
 
     pub(crate) fn dir(&self, id: u64) -> PathBuf {
@@ -289,9 +299,15 @@ impl TestCluster {
             if let Some((id, _)) = self.nodes.iter().find(|(id, node)| accept(**id) && leads(node)) {
                 return *id;
             }
-            assert!(Instant::now() < deadline, "no leader of {group}");
+            assert!(Instant::now() < deadline, "no leader of {group}: {}", self.describe(group));
             sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// Returns what the nodes know of a group, for the message of a failure.
+    fn describe(&self, group: GroupId) -> String {
+        let nodes: BTreeMap<_, _> = self.nodes.iter().map(|(id, node)| (id, node.cluster.status(group))).collect();
+        format!("{nodes:?}, fatal: {:?}", self.fatal.lock())
     }
 
     pub(crate) fn cluster(&self, id: u64) -> RaftGroups {

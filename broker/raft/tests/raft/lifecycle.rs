@@ -79,7 +79,13 @@ async fn followers_refuse_and_forward() {
     let entries = cluster.converged(GROUP).await;
     let (index, large) = entries.last().unwrap();
     assert_eq!(large.len(), (16 << 20) + 8);
-    assert!(follower.read_index_at_leader(GROUP).await.unwrap() >= *index);
+    loop {
+        match follower.read_index_at_leader(GROUP).await {
+            Ok(read) => break assert!(read >= *index),
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
     assert_eq!(follower.rows(GROUP).unwrap().get(&index.to_be_bytes()).unwrap().as_ref(), Some(large));
     assert_eq!(follower.propose_at_leader(GroupId::new(9), Bytes::new()).await, Err(ProposeError::Stopped));
     cluster.assert_no_fatal();

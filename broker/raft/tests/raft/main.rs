@@ -9,6 +9,7 @@
 
 mod backlog;
 mod faults;
+mod formation;
 mod harness;
 mod lifecycle;
 mod members;

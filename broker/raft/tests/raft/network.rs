@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto;
@@ -34,6 +34,8 @@ pub(crate) struct Net {
     pub(crate) watching: RwLock<BTreeMap<(u64, u64), Arc<()>>>,
     /// Nodes that take 200 ms for each request with large entries.
     pub(crate) slow: RwLock<BTreeSet<u64>>,
+    /// Whether the answers to entries and heartbeats are lost.
+    pub(crate) loses_answers: AtomicBool,
     pub(crate) snapshots_sent: AtomicUsize,
     /// Number of times that a node asked for a channel to another one.
     pub(crate) asked: AtomicUsize,
@@ -46,6 +48,10 @@ impl Net {
 
     pub(crate) fn heal(&self) {
         self.cut.write().clear();
+    }
+
+    pub(crate) fn heal_all_but(&self, node: u64) {
+        self.cut.write().retain(|cut| *cut == node);
     }
 
     fn check(&self, a: u64, b: u64) -> Result<(), Status> {
@@ -168,7 +174,7 @@ impl Peer for Service {
         let replies = self.cluster.serve_append(requests.boxed());
         let replies = replies.map(move |reply| {
             net.check(node, node)?;
-            reply
+            if net.loses_answers.load(Ordering::Relaxed) { Err(Status::unavailable("lost")) } else { reply }
         });
         Ok(Response::new(replies.boxed()))
     }
