@@ -9,6 +9,7 @@
 //! The link is a pair of channels if the leader is on this node, else the gRPC stream `Shard`.
 
 mod client;
+mod late_ends;
 mod leader;
 mod link;
 mod wire;

@@ -15,6 +15,7 @@ use tracing::{debug, info, trace, warn};
 
 use super::{DeliverySink, ShardClient, ShardDialer, State};
 use crate::channel::reply;
+use crate::shard::late_ends::LateEnds;
 use crate::shard::link::{Link, LinkSender};
 use crate::shard::wire::{FromShard, SharedDelivery, ToShard};
 use crate::turn::Turn;
@@ -182,8 +183,9 @@ impl ShardClient {
         state.calls.retain(|_, call| call.until.is_none_or(|until| now < until));
         state.calls.values_mut().for_each(|call| call.is_sent = true);
         let calls = state.calls.iter().map(|(id, call)| ToShard::Call { id: *id, operation: call.operation.clone() });
+        let late_ends = LateEnds::among(state.calls.values().map(|call| &call.operation));
         let may_wait =
-            |call: &ToShard| matches!(call, ToShard::Call { operation: Operation::End(end), .. } if end.may_wait());
+            |call: &ToShard| matches!(call, ToShard::Call { operation, .. } if late_ends.includes(operation));
         let (ends, mut frames): (Vec<_>, Vec<_>) = calls.partition(may_wait);
         frames.extend(state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.as_ref().clone())));
         frames.extend(ends);

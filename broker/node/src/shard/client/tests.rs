@@ -1,20 +1,17 @@
-use covey_core::shard::{End, Limits};
+use covey_core::shard::End;
 
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 
 use super::*;
+use crate::shard::late_ends::claim_of;
 
 #[tokio::test]
 async fn a_claim_that_no_leader_has_got_leaves_nothing_behind() {
     let (node, epoch) = (NodeId::new(1), NodeEpoch::FIRST);
     let client = ShardClient::new(ShardId::new(0), node, FormatLevel::default(), 0);
     client.reset(Some(epoch));
-    let limits = Limits { messages: 1, bytes: 1, subscriptions: 1 };
-    let claim = |connection| {
-        let (client, principal) = ("c".into(), "p".into());
-        Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 0, will: None, limits }
-    };
+    let claim = |_| claim_of("c");
     let pending = client.claim(claim, &AtomicU64::new(1), Instant::now(), client.turn_to_claim("p", "c").await);
     assert_eq!(client.state.lock().calls.len(), 1);
     assert!(client.withdraw("c".into(), &pending));
@@ -102,9 +99,14 @@ async fn a_new_leader_gets_a_disconnect_before_the_messages_and_a_broken_connect
     client.reset(Some(NodeEpoch::FIRST));
     let message = crate::publish::message::of_broker(crate::publish::message::text("a"), "1".into());
     drop(client.enqueue(NodeEpoch::FIRST, message, Attempt::First));
-    for (name, drop_will, expiry) in [("broken", false, None), ("disconnect", true, None), ("expiry", false, Some(1))] {
+    for (name, drop_will, expiry) in
+        [("broken", false, None), ("disconnect", true, None), ("expiry", false, Some(1)), ("returned", false, None)]
+    {
         drop(client.call(Operation::End(End { client: name.into(), owner: OwnerEpoch::FIRST, expiry, drop_will })));
     }
+    let room = client.turn_to_claim("p", "returned").await;
+    let until = Instant::now() + Duration::from_mins(1);
+    let _pending = client.claim(|_| claim_of("returned"), &AtomicU64::new(1), until, room);
     let (to, mut link) = mpsc::unbounded_channel();
     let leader = Arc::new(SlowLeader(to));
     tokio::spawn(client.run(leader.clone(), leader, CancellationToken::new()));
@@ -112,11 +114,12 @@ async fn a_new_leader_gets_a_disconnect_before_the_messages_and_a_broken_connect
     while let Ok(Some((frame, _))) = tokio::time::timeout(Duration::from_secs(1), link.recv()).await {
         match frame {
             ToShard::Call { operation: Operation::End(end), .. } => resent.push(String::from(end.client)),
+            ToShard::Call { operation: Operation::Claim(_), .. } => resent.push("claim".into()),
             ToShard::Enqueue(_) => resent.push("message".into()),
             _ => {}
         }
     }
-    assert_eq!(resent, ["disconnect", "expiry", "message", "broken"]);
+    assert_eq!(resent, ["disconnect", "expiry", "returned", "claim", "message", "broken"]);
 }
 
 struct NoLeader;

@@ -21,10 +21,11 @@ use tokio::time::Instant;
 use super::memory::WillBytes;
 use super::retained::{Rest, Size};
 use crate::clock;
+use crate::shard::late_ends::LateEnds;
 use crate::shard::link::LinkId;
 
 /// Most operations in one entry.
-const MAX_OPERATIONS: usize = 256;
+pub(super) const MAX_OPERATIONS: usize = 256;
 /// Most bytes in one entry, unless a single operation is larger.
 const MAX_BYTES: usize = 1 << 20;
 /// Most entries in flight.
@@ -188,8 +189,10 @@ impl Batch {
     /// The ends of broken connections behind them go too, since their wills must not overtake those messages.
     pub(super) fn drop_messages_of(&mut self, ended: LinkId) {
         let (round, mut position, mut has_dropped) = (self.round, 0, false);
+        let of_link = self.queue.iter().filter(|(_, waiter, _)| waiter.link() == Some(ended));
+        let late_ends = LateEnds::among(of_link.map(|(operation, ..)| operation));
         self.queue.retain(|(operation, waiter, bytes)| {
-            let may_wait = matches!(operation, Operation::End(end) if end.may_wait());
+            let may_wait = late_ends.includes(operation);
             let goes =
                 waiter.link() == Some(ended) && (matches!(waiter, Waiter::Enqueue { .. }) || (may_wait && has_dropped));
             has_dropped |= goes;
@@ -365,6 +368,18 @@ mod tests {
         }
         batch.drop_messages_of(link);
         assert_eq!(take(&mut batch, &[]), [broken, disconnected, new_expiry]);
+    }
+
+    #[test]
+    fn no_claim_overtakes_the_end_that_frees_its_client_id() {
+        let (mut batch, link) = (Batch::new(0), 1);
+        let end = Operation::End(End { client: "c".into(), owner: OwnerEpoch::FIRST, expiry: None, drop_will: false });
+        let claim = Operation::Claim(crate::shard::late_ends::claim_of("c"));
+        batch.push(Operation::Sweep, Waiter::Enqueue { link, number: 1 });
+        batch.push(end.clone(), Waiter::Call { link, id: 1 });
+        batch.push(claim.clone(), Waiter::Call { link, id: 2 });
+        batch.drop_messages_of(link);
+        assert_eq!(take(&mut batch, &[]), [end, claim]);
     }
 
     #[test]
