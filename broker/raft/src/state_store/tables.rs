@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use lsm_tree::compaction::Leveled;
@@ -51,6 +51,8 @@ pub(crate) struct Tables {
     applied: Mutex<Applied>,
     /// Locked during a compaction.
     compacting: Mutex<()>,
+    /// Unmerged writes from which a further write first tries to merge them.
+    merge_from: AtomicUsize,
     /// Shared with the tree.
     guard: Arc<RoomGuard>,
     /// Locked while a write has files that are not part of the tree yet. It is locked after `compacting`.
@@ -86,6 +88,7 @@ impl Tables {
             is_current,
             applied,
             compacting,
+            merge_from: AtomicUsize::new(MANY_UNMERGED),
             guard,
             ingesting,
             has_failed,
@@ -179,7 +182,7 @@ impl Tables {
         if self.compacting.is_locked() && self.tree.l0_run_count() < MOST_UNMERGED {
             return Ok(());
         }
-        while self.tree.l0_run_count() >= MANY_UNMERGED {
+        while self.tree.l0_run_count() >= self.merge_from.load(Ordering::Relaxed) {
             match self.compact_step() {
                 Ok(true) => {}
                 // The write may be one of the deletions that make room.
@@ -215,6 +218,9 @@ impl Tables {
             Err(error) if VolumeNearlyFull::has_caused(&error) => Ok(true),
             result => result.map(|()| false),
         })?;
+        // Each attempt fills the volume up to the margin, so an aborted one is not repeated by the next writes.
+        let left = if is_aborted { self.tree.l0_run_count() } else { 0 };
+        self.merge_from.store((left + MANY_UNMERGED).min(MOST_UNMERGED), Ordering::Relaxed);
         if !is_aborted {
             return Ok(());
         }

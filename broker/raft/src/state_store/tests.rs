@@ -315,6 +315,10 @@ fn checkpoints_go_on_while_their_merges_lack_the_room() {
         fs::read_dir(group.tables().dir().join("tables")).unwrap().count()
     });
     assert_eq!(files.skip(99).collect::<Vec<_>>(), [100, 2]);
+    // Each write and each attempt to merge takes the next number for its table.
+    let names = fs::read_dir(group.tables().dir().join("tables")).unwrap().map(|entry| entry.unwrap().file_name());
+    let last = names.map(|name| name.to_str().unwrap().parse::<u64>().unwrap()).max().unwrap();
+    assert!(last < 110, "{} merges have filled the volume", last - 101);
     drop(group);
     assert_eq!(stored(&open(dir.path())).len(), 101);
 }
