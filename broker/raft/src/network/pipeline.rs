@@ -4,7 +4,8 @@
 //! It also advances that index in steps, so that a follower applies many entries at a time (docs/adr/0052-steps.md).
 //!
 //! openraft's input reads the log, and a purge waits for that. The connection may hold the stream long after openraft has abandoned
-//! it. So the input belongs to the window and is dropped with it, even if the rest of the stream is still held.
+//! it. So the input belongs to the window and is dropped with it, even if the rest of the stream is still held. A stream that
+//! openraft only closes stays until its answers end, so a read must also finish while the connection takes no request.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,8 +14,8 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use covey_contract::proto;
-use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::stream::{BoxStream, Peekable};
+use futures::{FutureExt as _, Stream, StreamExt};
 use openraft::errors::{RPCError, Timeout};
 use openraft::raft::AppendResult;
 use parking_lot::Mutex;
@@ -34,6 +35,9 @@ const WINDOW_BYTES: usize = 16 << 20;
 const COMMIT_STEP: Duration = Duration::from_millis(50);
 const COMMIT_STEP_BYTES: usize = 128 << 10;
 
+/// Time without an answer after which a read of the log is finished. The heartbeats of the group may wait for that.
+const READ_CHECK: Duration = Duration::from_millis(200);
+
 /// An answer of the follower, or the error that ends the stream.
 pub(super) type Appended = Result<AppendResult<Types>, RPCError<Types>>;
 
@@ -50,11 +54,17 @@ struct Sent {
 struct State {
     /// A boxed stream in a type of its own, because the compiler cannot prove a bare one to be `Send` across the call.
     /// `None` when the window is closed.
-    input: Option<BoxStream<'static, Append>>,
+    input: Option<Peekable<BoxStream<'static, Append>>>,
     /// Sent requests without an answer, oldest first.
     unanswered: VecDeque<Sent>,
     /// Wakes the sending direction.
     waker: Option<Waker>,
+}
+
+impl State {
+    fn is_full(&self) -> bool {
+        self.unanswered.len() >= WINDOW || self.unanswered.iter().map(|sent| sent.bytes).sum::<usize>() >= WINDOW_BYTES
+    }
 }
 
 /// Window of one stream, shared by both directions.
@@ -68,7 +78,7 @@ impl Window {
     where
         S: Stream<Item = Append> + Send + 'static,
     {
-        Arc::new(Self { state: Mutex::new(State { input: Some(input.boxed()), ..State::default() }) })
+        Arc::new(Self { state: Mutex::new(State { input: Some(input.boxed().peekable()), ..State::default() }) })
     }
 
     /// Changes the state and wakes the sending direction.
@@ -95,6 +105,18 @@ impl Window {
     /// Returns the time that the oldest request has waited beyond its [`transfer_time`]; `None` if there is none.
     fn oldest(&self) -> Option<Duration> {
         self.state.lock().unanswered.front().map(|sent| sent.at.elapsed().saturating_sub(transfer_time(sent.bytes)))
+    }
+
+    /// Polls the input in place of the sending direction, which HTTP/2 does not poll while the link is full. The input keeps the request.
+    fn finish_read(&self) {
+        // `change` wakes the sending direction, whose next poll gives the input its waker back.
+        self.change(|state| {
+            if !state.is_full()
+                && let Some(input) = &mut state.input
+            {
+                Pin::new(input).peek().now_or_never();
+            }
+        });
     }
 
     /// Closes the window: the stream ends even if its input would continue.
@@ -165,8 +187,7 @@ impl Stream for Outgoing {
         let (mut request, bytes) = {
             let mut state = this.window.state.lock();
             state.waker = Some(context.waker().clone());
-            let bytes: usize = state.unanswered.iter().map(|sent| sent.bytes).sum();
-            let full = state.unanswered.len() >= WINDOW || bytes >= WINDOW_BYTES;
+            let full = state.is_full();
             let Some(input) = &mut state.input else { return Poll::Ready(None) };
             if full {
                 return Poll::Pending;
@@ -204,7 +225,8 @@ where
         let (mut replies, closing, overdue) = state?;
         let window = &closing.0;
         let result = loop {
-            match timeout(overdue.timeout / 4, replies.next()).await {
+            let awaits_answer = window.oldest().is_some();
+            match timeout(if awaits_answer { READ_CHECK } else { overdue.timeout / 4 }, replies.next()).await {
                 Ok(Some(Ok(reply))) => {
                     window.answered();
                     break read_appended(&reply);
@@ -214,6 +236,7 @@ where
                 Err(_) if window.oldest().is_some_and(|oldest| oldest >= overdue.timeout) => {
                     break Err(overdue.clone().into());
                 }
+                Err(_) if window.oldest().is_some() => window.finish_read(),
                 Err(_) => (),
             }
         };
@@ -226,7 +249,6 @@ where
 #[cfg(test)]
 mod tests {
     use covey_types::NodeId;
-    use futures::FutureExt;
     use openraft::network::RPCTypes;
     use openraft::{EntryPayload, Vote};
     use tokio::sync::mpsc;
@@ -323,6 +345,23 @@ mod tests {
         assert!(matches!(line.outgoing.next().now_or_never(), Some(None)));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_read_of_the_log_finishes_while_the_connection_takes_no_request() {
+        let (mut line, log) = (line(), Arc::new(tokio::sync::Mutex::new(())));
+        line.sent(request(4, Some(5)));
+        let reader = Arc::clone(&log).lock_owned().await;
+        let read = async move {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            drop(reader);
+            request(5, Some(6))
+        };
+        line.outgoing.window.state.lock().input = Some(read.into_stream().boxed().peekable());
+        assert!(line.outgoing.next().now_or_never().is_none());
+        assert!(timeout(2 * READ_CHECK, line.incoming.next()).await.is_err());
+        assert!(log.try_lock().is_ok(), "a purge would wait");
+        assert_eq!(decode_append(&line.outgoing.next().await.unwrap().payload).unwrap().prev_log_id, Some(id(5)));
+    }
+
     #[tokio::test]
     async fn the_input_ends_with_a_refusal() {
         let mut line = line();
@@ -351,7 +390,7 @@ mod tests {
         large.entries[0].payload = EntryPayload::Normal(Command(vec![0; 16 << 20].into()));
         line.sent(large);
         assert!(line.incoming.next().await.unwrap().is_err());
-        assert_eq!(began.elapsed().as_secs(), 70);
+        assert_eq!(began.elapsed().as_secs(), 69);
     }
 
     #[tokio::test]
