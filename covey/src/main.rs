@@ -18,6 +18,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use covey_contract::logging::Settings;
+use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 
 use logging::Logging;
@@ -72,7 +73,7 @@ fn main() -> ExitCode {
         Ok(logging) => logging,
         Err(error) => return fail(&error),
     };
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match scheduler().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
     };
@@ -80,6 +81,16 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => fail(&error),
     }
+}
+
+/// Returns a scheduler with a thread for each core that the process may use. The one for a single thread runs tasks in the order of
+/// their wake-ups, so each finds more to do (docs/adr/0054-order-of-tasks.md).
+fn scheduler() -> Builder {
+    let has_one_thread = match std::env::var_os("TOKIO_WORKER_THREADS") {
+        Some(threads) => threads == "1",
+        None => std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1),
+    };
+    if has_one_thread { Builder::new_current_thread() } else { Builder::new_multi_thread() }
 }
 
 async fn run(command: Command, logging: Logging) -> anyhow::Result<ExitCode> {

@@ -158,15 +158,19 @@ enum Next {
 }
 
 impl GroupMachine {
-    /// Applies entries for one [`TURN`] or to the last one, then releases effects and answers.
-    fn apply(&self, entries: &mut impl Iterator<Item = EntryResponder<Types>>) -> Result<Next, StoreError> {
+    /// Applies entries until the [`TURN`] that `began` is over, at least one, then releases effects and answers.
+    fn apply(
+        &self,
+        entries: &mut impl Iterator<Item = EntryResponder<Types>>,
+        began: Instant,
+    ) -> Result<Next, StoreError> {
         let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
         let mut applier = self.applier.lock();
         let applier = &mut *applier;
         if !applier.is_loaded {
             return Ok(Next::Reload);
         }
-        let (mut waiting, mut entry_bytes, began) = (Waiting::new(), 0, Instant::now());
+        let (mut waiting, mut entry_bytes) = (Waiting::new(), 0);
         for (entry, responder) in entries {
             entry_bytes += ENTRY_BYTES + command_len(&entry) as u64;
             let answer = match entry.payload {
@@ -274,7 +278,7 @@ impl RaftStateMachine<Types> for Driver {
         while let Some(chunk) = chunks.next().await {
             let mut chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter();
             while chunk.len() > 0 {
-                let next = self.shared.apply(&mut chunk)?;
+                let next = self.shared.apply(&mut chunk, began)?;
                 match next {
                     Next::Continue => (),
                     Next::Checkpoint => self.begin_checkpoint().await?,

@@ -7,6 +7,7 @@ use covey_codec::{PacketId, QoS, ReasonCode};
 use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
 use futures::future::join_all;
 
+use crate::shard_links::shard_of;
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
@@ -347,6 +348,7 @@ async fn what_was_acknowledged_survives_a_restart_of_all_nodes() {
 async fn publishes_go_on_over_the_death_of_a_leader_and_none_is_lost_or_doubled() {
     let mut cluster = TestCluster::formed(3).await;
     let [first, second, leader] = cluster.by_leaderships();
+    cluster.lead(shard_of("worker"), leader).await;
     let mut worker = cluster.connect(first, "worker", 600).await;
     worker.session.subscribe(vec![filter("jobs/#")]).await;
     let publisher = cluster.connect(second, "publisher", 0).await;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_mqtt::session::{Message, Published, Session, Sessions};
+use covey_node::NodeSession;
 use covey_types::{GroupId, ShardId};
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, timeout};
 
 use crate::one_shard::{self, undisturbed};
@@ -14,11 +15,15 @@ use crate::test_cluster::{TestCluster, filter, message, receive, request, until,
 
 const WORKERS: usize = 64;
 
+/// Returns the group that has the session of a client, with the default number of shards.
+pub(crate) fn shard_of(name: &str) -> GroupId {
+    GroupId::shard(ShardId::new((crc32c::crc32c(name.as_bytes()) % 8) as u16))
+}
+
 /// The groups are formed with five voters and keep three. The other two nodes may never receive the entry that removes them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_were_removed_from_a_shard_find_its_next_leader() {
     let mut cluster = TestCluster::formed(5).await;
-    cluster.settled().await;
     let shards_led =
         |ordinal: &usize| cluster.node(*ordinal).groups_led().filter(|group| group.as_shard().is_some()).count();
     let victim = (0..5).max_by_key(shards_led).unwrap();
@@ -148,4 +153,24 @@ async fn a_node_whose_messages_wait_behind_a_long_queue_gets_their_answers() {
     for ordinal in 0..3 {
         cluster.stop(ordinal).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn the_publishes_of_connections_that_are_ready_together_share_an_entry() {
+    let cluster = TestCluster::formed(1).await;
+    let worker = cluster.connect(0, "worker", 600).await;
+    worker.session.subscribe(vec![filter("jobs/#")]).await;
+    let session = cluster.admit(0, request("publisher", 0)).await.session;
+    let last = || cluster.node(0).group_status(shard_of("worker")).applied;
+    let (before, rounds) = (last(), 20);
+    for _ in 0..rounds {
+        let publish =
+            |session: NodeSession| tokio::spawn(async move { session.publish(message("jobs/a", "1"), None).await });
+        let sessions = vec![session.clone(); 4];
+        // From a task, so that all four are ready before the first one runs.
+        let published = tokio::spawn(async move { try_join_all(sessions.into_iter().map(publish)).await });
+        assert_eq!(published.await.unwrap().unwrap(), [Published::Accepted; 4]);
+    }
+    // The runtime ends a yield early when it looks at its timers and sockets.
+    assert!(last() - before < rounds * 3 / 2, "{} entries", last() - before);
 }

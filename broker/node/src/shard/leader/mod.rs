@@ -225,6 +225,7 @@ impl Leader {
                 () = sleep_until(current.resume_at) => Input::Resume,
                 () = sleep_until(reports_end) => Input::ReportsEnd,
             };
+            self.gather_frames(&input).await;
             if !turn.run(|| self.take_turn(current, input)).await {
                 debug!(shard = self.shard.get(), "term ended; the links are closed");
                 former = self.end(&mut term);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use covey_core::shard::{Effect, Operation, Slot};
 use tokio::time::Instant;
 
-use super::batch::{Completed, Waiter};
+use super::batch::{Completed, MAX_OPERATIONS, Waiter};
 use super::bodies::{Wait, charge_texts, item};
 use super::loads::{Consumer, Loaded};
 use super::retained::Slice;
@@ -45,6 +45,14 @@ pub(super) enum Input {
 }
 
 impl Leader {
+    /// Lets the other ready tasks run before a turn for a few frames, so that theirs share the entry. tokio runs a woken task
+    /// next, so the first connection would get an entry of its own (docs/adr/0054-order-of-tasks.md).
+    pub(super) async fn gather_frames(&self, input: &Input) {
+        if matches!(input, Input::Inbound(_)) && self.inbound.len() < MAX_OPERATIONS {
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Does one turn. Returns `false` if the term has to end.
     pub(super) fn take_turn(&mut self, term: &mut Term, input: Input) -> bool {
         if !self.on_input(term, input) {
