@@ -13,7 +13,7 @@ pub(super) struct LateEnds {
 }
 
 impl LateEnds {
-    /// Returns those among the operations that wait on one link.
+    /// Collects the client ids that the waiting operations of one link claim.
     pub(super) fn among<'a>(waiting: impl Iterator<Item = &'a Operation>) -> Self {
         let client = |operation: &Operation| match operation {
             Operation::Claim(claim) => Some(claim.client.clone()),

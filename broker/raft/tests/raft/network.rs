@@ -34,7 +34,7 @@ pub(crate) struct Net {
     pub(crate) watching: RwLock<BTreeMap<(u64, u64), Arc<()>>>,
     /// Nodes that take 200 ms for each request with large entries.
     pub(crate) slow: RwLock<BTreeSet<u64>>,
-    /// Whether the answers to entries and heartbeats are lost.
+    /// If true, followers process each append request, but the leader receives an error instead of the reply.
     pub(crate) loses_answers: AtomicBool,
     pub(crate) snapshots_sent: AtomicUsize,
     /// Number of times that a node asked for a channel to another one.

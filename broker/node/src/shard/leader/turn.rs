@@ -45,7 +45,7 @@ pub(super) enum Input {
 }
 
 impl Leader {
-    /// Lets the other ready tasks run before a turn for a few frames, so that theirs share the entry. tokio runs a woken task
+    /// Yields if few frames wait, so that the frames of other ready connections join the same entry. tokio runs a woken task
     /// next, so the first connection would get an entry of its own (docs/adr/0054-order-of-tasks.md).
     pub(super) async fn gather_frames(&self, input: &Input) {
         if matches!(input, Input::Inbound(_)) && self.inbound.len() < MAX_OPERATIONS {
