@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::group::NodeContext;
 use super::log_store::LogStore;
 use super::raft::{LeaderId, LogId, SnapshotMeta, StoredMembership, Types, command_len};
 use super::rows::Rows;
@@ -92,8 +93,8 @@ pub(super) struct GroupMachine {
     store: Arc<GroupStore>,
     /// Watched state.
     progress: Arc<Progress>,
-    /// Called if the group cannot continue.
-    fatal: Fatal,
+    /// Shared by the groups of the node.
+    context: Arc<NodeContext>,
     /// Only `unload` contends for it: openraft makes one call at a time.
     applier: Mutex<Applier>,
 }
@@ -115,7 +116,7 @@ impl Driver {
         machine: Box<dyn StateMachine>,
         store: Arc<GroupStore>,
         log: &LogStore,
-        fatal: Fatal,
+        context: Arc<NodeContext>,
     ) -> Result<(Self, Arc<Progress>), StoreError> {
         let applied = store.applied();
         if let Some(purged) = log.purged()?.filter(|purged| Some(*purged) > applied.last) {
@@ -126,7 +127,7 @@ impl Driver {
         applier.load(&store, store.view())?;
         progress.publish(applier.applied.last);
         let shared =
-            GroupMachine { group, store, progress: Arc::clone(&progress), fatal, applier: Mutex::new(applier) };
+            GroupMachine { group, store, progress: Arc::clone(&progress), context, applier: Mutex::new(applier) };
         Ok((Self { shared: Arc::new(shared), checkpoint: None }, progress))
     }
 
@@ -164,7 +165,7 @@ impl GroupMachine {
         entries: &mut impl Iterator<Item = EntryResponder<Types>>,
         began: Instant,
     ) -> Result<Next, StoreError> {
-        let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
+        let _guard = PanicGuard { fatal: &self.context.fatal, group: self.group };
         let mut applier = self.applier.lock();
         let applier = &mut *applier;
         if !applier.is_loaded {
@@ -207,7 +208,7 @@ impl GroupMachine {
     /// Empties the machine if the last checkpoint has its state, and `allows` returns true for the leader that proposed the
     /// last applied entry. Blocks.
     pub(super) fn unload(&self, allows: impl FnOnce(LeaderId) -> bool) -> Result<(), StoreError> {
-        let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
+        let _guard = PanicGuard { fatal: &self.context.fatal, group: self.group };
         let mut applier = self.applier.lock();
         if !self.store.is_behind() && applier.applied.last.is_some_and(|last| allows(last.leader_id)) {
             applier.is_loaded = false;
@@ -218,13 +219,13 @@ impl GroupMachine {
 
     /// Loads an unloaded machine from the last checkpoint. Blocks.
     fn reload(&self) -> Result<(), StoreError> {
-        let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
+        let _guard = PanicGuard { fatal: &self.context.fatal, group: self.group };
         let mut applier = self.applier.lock();
         applier.load(&self.store, self.store.view())
     }
 
     fn install(&self, snapshot: View) -> Result<(), StoreError> {
-        let _guard = PanicGuard { fatal: &self.fatal, group: self.group };
+        let _guard = PanicGuard { fatal: &self.context.fatal, group: self.group };
         let mut applier = self.applier.lock();
         self.store.install(&snapshot)?;
         applier.load(&self.store, snapshot)?;
@@ -288,7 +289,7 @@ impl RaftStateMachine<Types> for Driver {
                     }
                 }
                 if began.elapsed() >= TURN {
-                    tokio::task::yield_now().await;
+                    self.shared.context.turns.next().await;
                     began = Instant::now();
                 }
             }

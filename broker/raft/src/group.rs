@@ -27,6 +27,7 @@ use super::proposals::{self, PipelineState, Proposal};
 use super::raft::{LeaderId, Raft};
 use super::retention::Marks;
 use super::state_store::GroupStore;
+use super::turns::Turns;
 use super::types::{Fatal, Leadership, ProposeError, ReadError, Response, StartError, StateMachine};
 use covey_contract::config::Raft as Timing;
 
@@ -98,6 +99,8 @@ pub(super) struct NodeContext {
     pub(super) stopping: AtomicBool,
     /// Set once all groups are loaded.
     pub(super) loaded: AtomicBool,
+    /// Orders the groups that have much to apply.
+    pub(super) turns: Turns,
 }
 
 impl NodeContext {
@@ -151,8 +154,8 @@ impl Group {
     ) -> Result<Self, StartError> {
         let failed = |reason: String| StartError::Group { group: id, reason };
         let store = Arc::new(store);
-        let (fatal, serves_reads) = (Arc::clone(&parts.context.fatal), machine.serves_reads());
-        let opened = Driver::open(id, machine, Arc::clone(&store), &log, fatal);
+        let serves_reads = machine.serves_reads();
+        let opened = Driver::open(id, machine, Arc::clone(&store), &log, Arc::clone(&parts.context));
         let (driver, progress) = opened.map_err(|error| failed(chain(&error)))?;
         // After `Driver::open`, which refuses a state that is behind the purged entries.
         let applied = store.applied().last;

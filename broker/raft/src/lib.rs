@@ -37,6 +37,7 @@ mod state_store;
 mod status;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod types;
 mod upgrade;
 mod upkeep;
@@ -149,7 +150,8 @@ impl RaftGroups {
                 options;
             let stop = shutdown.child_token();
             let (loaded, stopping) = (AtomicBool::new(false), AtomicBool::new(false));
-            let shared = Arc::new(NodeContext { node, channels, fatal, stop: stop.clone(), loaded, stopping });
+            let turns = turns::Turns::new();
+            let shared = Arc::new(NodeContext { node, channels, fatal, stop: stop.clone(), loaded, stopping, turns });
             let tracker = TaskTracker::new();
             let parts = GroupParts {
                 context: Arc::clone(&shared),
