@@ -281,6 +281,10 @@ impl Registry {
 }
 
 impl DeliverySink for Registry {
+    fn on_overrun(&self) {
+        self.observer.dropped_slow();
+    }
+
     fn on_shard(&self, event: FromShard) -> Option<Acknowledgement> {
         match event {
             FromShard::Deliver { client, owner, items } => {

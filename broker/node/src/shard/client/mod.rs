@@ -34,9 +34,9 @@ use crate::publish::Attempt;
 use crate::publish::message::with_retained_index;
 use crate::window::{self, Dropped};
 
-/// Bytes that a message is charged in the window for each inbox that it is expected to reach, beyond the first. So a full window is
-/// less than a second of work for the shard, and a claim behind it is answered in time (docs/adr/0050-long-queues.md).
-const INBOX_BYTES: usize = 32;
+/// Bytes that a message is charged in the window for each inbox that it is expected to reach, beyond the first. So the full windows of
+/// eight shards are about two seconds of work for one core, and a claim behind them is answered in time (docs/adr/0050-long-queues.md).
+const INBOX_BYTES: usize = 128;
 
 /// Receiver of deliveries and of lost sessions.
 pub(crate) trait DeliverySink: Send + Sync + 'static {
@@ -46,6 +46,9 @@ pub(crate) trait DeliverySink: Send + Sync + 'static {
 
     /// Sends messages of a share to the member's client. Returns those that cannot be decoded.
     fn on_shared(&self, delivery: &SharedDelivery) -> Vec<InboxSeq>;
+
+    /// Counts a QoS 0 message that was dropped because the receivers here lag.
+    fn on_overrun(&self);
 }
 
 /// Finds the shard's leader and opens a link to it.

@@ -1,6 +1,7 @@
 //! The task of a shard's client: finds the leader, resends what has no outcome, and handles the leader's frames.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use covey_core::shard::{Operation, Outcome};
 use covey_types::NodeEpoch;
 use futures::{StreamExt as _, poll};
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
@@ -17,6 +19,7 @@ use super::{DeliverySink, ShardClient, ShardDialer, State};
 use crate::channel::reply;
 use crate::shard::late_ends::LateEnds;
 use crate::shard::link::{Link, LinkSender};
+use crate::shard::shedding::Shedding;
 use crate::shard::wire::{FromShard, SharedDelivery, ToShard};
 use crate::turn::Turn;
 
@@ -27,8 +30,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A shard whose leader has not been found for this long counts as unreachable. After the death of a leader the next one is found within a second.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
-/// Most frames of the leader that are handled before other tasks have their turn.
-const FRAMES_PER_TURN: usize = 128;
+/// Time for which QoS 0 messages may hold the link up while their receivers run, since it was last empty.
+const QOS0_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Most frames of the leader that are handled before other tasks have their turn. A leader makes thousands in one of its turns, and
+/// answers wait behind them.
+const FRAMES_PER_TURN: usize = 4096;
 
 /// A search for the shard's leader.
 #[derive(Debug)]
@@ -97,11 +103,18 @@ impl ShardClient {
         }
         self.state.lock().waiting = None;
         let (mut tick, mut stale) = (tokio::time::interval(CONNECT_TIMEOUT), pin!(stale.cancelled()));
-        let mut turn = Turn::default();
+        let (mut turn, mut shedding) = (Turn::default(), Shedding::after(QOS0_DELAY_MAX));
         loop {
+            let arrival = poll_fn(|cx| {
+                let polled = from.poll_next_unpin(cx);
+                if polled.is_pending() {
+                    shedding.reset();
+                }
+                polled
+            });
             let mut next = tokio::select! {
                 () = &mut stale => return,
-                frame = from.next() => frame,
+                frame = arrival => frame,
                 _ = tick.tick() => {
                     self.log_long_search();
                     if self.is_stuck() {
@@ -113,14 +126,20 @@ impl ShardClient {
             };
             for handled in 1.. {
                 let Some(frame) = next else { return };
-                if !turn.run(|| self.on_frame(frame, epoch, &to, sink)).await {
+                let is_qos0 = matches!(frame, FromShard::Qos0 { .. });
+                let yields_at = (is_qos0 && turn.is_over()).then(Instant::now);
+                if is_qos0 && shedding.is_on() {
+                    sink.on_overrun();
+                } else if !turn.run(|| self.on_frame(frame, epoch, &to, sink)).await {
                     return;
+                } else if let Some(began) = yields_at {
+                    shedding.note(began.elapsed());
                 }
                 if handled == FRAMES_PER_TURN {
                     tokio::task::yield_now().await;
                     break;
                 }
-                let Poll::Ready(frame) = poll!(from.next()) else { break };
+                let Poll::Ready(frame) = poll!(unconstrained(from.next())) else { break };
                 next = frame;
             }
         }

@@ -1,5 +1,5 @@
 use covey_core::shard::End;
-
+use covey_mqtt::budget::Backlog;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 
@@ -36,7 +36,7 @@ fn the_window_takes_fewer_messages_while_they_match_many_inboxes() {
     };
     let [first, broad, later, narrow] = [2500, 1, 1, 1].map(fill_and_answer);
     assert!(
-        first > 30_000 && (100..110).contains(&broad) && later > broad && narrow == first,
+        first > 30_000 && (25..30).contains(&broad) && later > broad && narrow == first,
         "{first} {broad} {later} {narrow}"
     );
 }
@@ -59,6 +59,8 @@ impl DeliverySink for SlowLeader {
     fn on_shared(&self, _: &SharedDelivery) -> Vec<InboxSeq> {
         Vec::new()
     }
+
+    fn on_overrun(&self) {}
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,6 +173,8 @@ impl DeliverySink for CostlyFrames {
     fn on_shared(&self, _: &SharedDelivery) -> Vec<InboxSeq> {
         Vec::new()
     }
+
+    fn on_overrun(&self) {}
 }
 
 #[tokio::test]
@@ -183,5 +187,57 @@ async fn other_tasks_run_between_frames_that_take_long() {
     for handled in 1..=10 {
         assert!(futures::poll!(&mut running).is_pending());
         assert_eq!(leader.1.load(Ordering::Relaxed), handled);
+    }
+}
+
+/// A link whose QoS 0 messages go to a crowded connection, so that the client yields after each.
+struct Crowded {
+    link: Mutex<Option<Link>>,
+    backlog: Backlog,
+    /// Messages that were delivered, and those that were dropped.
+    counts: Mutex<(u32, u32)>,
+}
+
+impl ShardDialer for Crowded {
+    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+        Box::pin(std::future::ready(self.link.lock().take()))
+    }
+}
+
+impl DeliverySink for Crowded {
+    fn on_shard(&self, _: FromShard) -> Option<Acknowledgement> {
+        self.backlog.report_crowding();
+        self.counts.lock().0 += 1;
+        None
+    }
+
+    fn on_shared(&self, _: &SharedDelivery) -> Vec<InboxSeq> {
+        Vec::new()
+    }
+
+    fn on_overrun(&self) {
+        self.counts.lock().1 += 1;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn qos_0_messages_that_have_held_a_link_up_for_a_second_are_dropped_until_it_is_empty() {
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0);
+    client.reset(Some(NodeEpoch::FIRST));
+    let ((to, _link), (leader, from)) = (mpsc::unbounded_channel(), futures::channel::mpsc::unbounded());
+    let link = Mutex::new(Some(Link { to: LinkSender::Remote(to), from: from.boxed() }));
+    let sink = Arc::new(Crowded { link, backlog: Backlog::new(Budget::new(1 << 20)), counts: Mutex::default() });
+    let _waiting = sink.backlog.admit_qos0(200_000);
+    let mut running = std::pin::pin!(client.run(sink.clone(), sink.clone(), CancellationToken::new()));
+    for (messages, counts) in [(100, (11, 89)), (5, (16, 89))] {
+        for _ in 0..messages {
+            let (owner, (client, retain, identifiers, expiry, body)) = (OwnerEpoch::FIRST, Default::default());
+            leader.unbounded_send(FromShard::Qos0 { client, owner, retain, identifiers, expiry, body }).unwrap();
+        }
+        for _ in 0..20 {
+            assert!(futures::poll!(&mut running).is_pending());
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        assert_eq!(*sink.counts.lock(), counts);
     }
 }

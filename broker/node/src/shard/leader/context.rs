@@ -31,7 +31,7 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn has_room_for_session(&self, of_user: usize) -> bool;
     /// Returns whether less than the reserve is free on the volume.
     fn is_nearly_full(&self) -> bool;
-    /// Counts a QoS 0 message that was dropped because a link or its receiver lags.
+    /// Counts a QoS 0 message that was dropped because the leader, a link or its receiver lags.
     fn on_overrun(&self);
     /// Counts a QoS 0 message that was dropped because the node of its receiver has no link.
     fn on_unreachable(&self);

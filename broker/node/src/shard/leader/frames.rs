@@ -42,6 +42,7 @@ impl Leader {
                 self.on_qos0(term, &Qos0 { topic, publisher, retain, retained_index, receivers, expiry, body });
                 on_enqueue(term, link, enqueue);
             }
+            ToShard::Qos0 { .. } if term.frame_delay.is_too_long() => self.context.on_overrun(),
             ToShard::Qos0 { topic, publisher, retain, receivers, expiry, body } => {
                 let (publisher, (body, retained_index)) = (publisher.as_deref(), split_retained_index(&body));
                 self.on_qos0(term, &Qos0 { topic: &topic, publisher, retain, retained_index, receivers, expiry, body });

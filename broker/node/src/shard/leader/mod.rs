@@ -51,6 +51,7 @@ use turn::Input;
 use wills::Wills;
 
 use super::link::{Inbound, LinkId};
+use super::shedding::FrameDelay;
 use super::wire::{FromShard, ToShard};
 use crate::membership::FormatLevel;
 use crate::state::{MetaReplica, ShardReplica};
@@ -125,6 +126,8 @@ struct Term {
     readings: Readings,
     /// QoS 0 messages that wait behind retained messages.
     held: HeldCopies,
+    /// Time for which frames wait for the leader.
+    frame_delay: FrameDelay,
     /// Wills that are being published.
     wills: Wills,
     /// When the collected acknowledgements get an entry of their own; `None` if there are none.
@@ -266,6 +269,7 @@ impl Leader {
             routes: Routes::new(self.shard, leadership.term, self.order, self.context.clone()),
             readings: Readings::default(),
             held: HeldCopies::new(),
+            frame_delay: FrameDelay::new(),
             wills: Wills::new(self.memory.will_limit()),
             acknowledge_at: None,
             resume_at: None,
@@ -273,6 +277,7 @@ impl Leader {
     }
 
     fn on_inbound(&self, term: &mut Term, inbound: Inbound) {
+        term.frame_delay.note_taken();
         match inbound {
             Inbound::Opened { link, replies } => {
                 let (qos0_window, share_window) = (window(), window());

@@ -67,6 +67,7 @@ impl Leader {
                 break;
             }
         }
+        term.frame_delay.note_turn(self.inbound.len(), began);
         self.finish_turn(term);
         true
     }
