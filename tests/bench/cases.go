@@ -18,6 +18,7 @@ const (
 	caseDurable        = "qos1-durable"
 	caseSingle         = "qos1-durable-single"
 	caseDurablePaced   = "qos1-durable-1000"
+	caseMany           = "qos1-durable-many"
 	caseQos2           = "qos2-durable"
 	caseFill           = "offline-in"
 	caseDrain          = "offline-out"
@@ -39,7 +40,7 @@ func (s scenario) suits(broker string) bool {
 	switch s.name {
 	case caseFill, caseDrain:
 		return broker != nameRumqttd
-	case caseSessions:
+	case caseMany, caseSessions:
 		return !strings.HasPrefix(broker, nameNats)
 	default:
 		return true
@@ -64,6 +65,7 @@ var scenarios = []scenario{
 	{caseSubscribe, 0, subscribeInTurn},
 	{caseFill, 0, offline.fill},
 	{caseDrain, 1, offline.drain},
+	load{name: caseMany, qos: 1, lanes: 400, subscribers: 1, window: 4}.scenario(),
 	{caseSessions, 0, connects{name: caseSessions, workers: 64, durable: true}.run},
 	{caseRetained, 0, publishRetained},
 }

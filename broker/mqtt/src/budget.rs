@@ -23,6 +23,8 @@ pub const ALLOWANCE: usize = 16 << 10;
 const MAX_QOS0_BYTES: usize = 1 << 20;
 /// Bytes of those messages from which on their senders yield. Each is charged at least 256, so that is about half of their highest number.
 const CROWDED_BYTES: usize = 128 << 10;
+/// Bytes of waiting messages from which on their senders do not overtake the connection.
+const LAG_BYTES: usize = 64 << 10;
 /// Bytes of a message that the node is charged for each receiver. It is charged for the rest once.
 const UNSHARED_BYTES: usize = 1 << 10;
 
@@ -263,10 +265,19 @@ impl Backlog {
         }
     }
 
+    /// Returns whether the connection should run before it gets more than the `waiting` bytes. The short queues of thousands of
+    /// connections can fill the budget too.
+    fn lags(&self, waiting: usize) -> bool {
+        let node = self.node();
+        (waiting > LAG_BYTES || (waiting > 0 && node.used() > node.0.limit / 4)) && !self.0.is_blocked.load(Relaxed)
+    }
+
     fn take(&self, bytes: usize, is_qos0: bool) -> Room {
         let charged = bytes.min(UNSHARED_BYTES);
         self.0.node.add(charged);
-        self.0.counter(is_qos0).fetch_add(bytes, Relaxed);
+        if self.lags(self.0.counter(is_qos0).fetch_add(bytes, Relaxed)) {
+            crowding::report_lag();
+        }
         Room { backlog: self.clone(), bytes, charged, is_qos0 }
     }
 }

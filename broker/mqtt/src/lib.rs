@@ -10,4 +10,5 @@ pub mod connection;
 pub mod crowding;
 pub mod events;
 pub mod listener;
+pub mod scheduler;
 pub mod session;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::budget::{Backlog, Room};
 use crate::events;
+use crate::scheduler::Scheduler;
 
 /// Bytes that each filter of an unanswered SUBSCRIBE or UNSUBSCRIBE is charged besides its text, once by the connection and once by a
 /// durable session. Several lists have it on its way into the log.
@@ -169,6 +170,9 @@ pub trait Sessions: Send + Sync + 'static {
 
     /// Returns whether clients are served. If not, CONNECT is answered with 0x88 (MQTT 3.1.1: 3) before it is checked.
     fn is_serving(&self) -> bool;
+
+    /// Returns the scheduler in which connections take turns with the node's other tasks of clients.
+    fn scheduler(&self) -> &Scheduler;
 
     /// Opens or resumes a session. Taking a session over closes its former connection, on whichever node it is.
     ///

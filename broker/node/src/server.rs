@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use covey_contract::proto::peer_server::{Peer, PeerServer};
 use covey_contract::proto::{self, Frame};
+use covey_mqtt::scheduler::Class;
 use covey_raft::{MAX_MESSAGE, RaftGroups};
 use covey_types::GroupId;
 use futures::{Stream, StreamExt as _};
@@ -125,9 +126,10 @@ impl Peer for PeerService {
 
     async fn transient(&self, request: Request<Streaming<Frame>>) -> Result<Response<Self::TransientStream>, Status> {
         let (out, answers) = mpsc::unbounded_channel();
-        let (incoming, frames) = (self.incoming.clone(), request.into_inner());
+        let serving = self.incoming.clone().serve(request.into_inner(), out.clone());
+        let serving = self.tasks.scheduler().run(Class::Link, serving);
         self.tasks.spawn("transient stream", async move {
-            if let Err(status) = incoming.serve(frames, out.clone()).await {
+            if let Err(status) = serving.await {
                 tell(&out, Err(status));
             }
         });

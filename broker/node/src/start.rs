@@ -12,6 +12,7 @@ use covey_contract::config::Config;
 use covey_core::shard::Effect;
 use covey_log::segment::Log;
 use covey_mqtt::budget::Budget;
+use covey_mqtt::scheduler::Class;
 use covey_peer::Pool;
 use covey_raft::{Channels, Fatal, RaftGroups, StartError, StateMachine, Tuning};
 use covey_supervise::Supervisor;
@@ -248,7 +249,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
     spawn_leaders(node, inputs.leaders, inputs.judge, &inputs.fatal);
     for client in &node.router.shards {
         let run = client.clone().run(node.network.clone(), node.router.sessions.clone(), node.tasks.shutdown().clone());
-        node.tasks.spawn_lasting("shard client", run);
+        node.tasks.spawn_lasting("shard client", node.tasks.scheduler().run(Class::Link, run));
     }
     let fence = &node.config.fence;
     let grantor = Grantor {

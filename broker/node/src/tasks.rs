@@ -1,6 +1,8 @@
 //! Tasks of the node: started, supervised, and awaited at its end.
 
+use covey_mqtt::scheduler::Scheduler;
 use covey_supervise::{Supervisor, contained};
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -13,11 +15,14 @@ pub(crate) struct Tasks {
     supervisor: Supervisor,
     /// Cancelled when the node stops.
     shutdown: CancellationToken,
+    /// Gives tasks of clients their turns.
+    scheduler: Scheduler,
 }
 
 impl Tasks {
     pub(crate) fn new(supervisor: Supervisor, shutdown: CancellationToken) -> Self {
-        Self { tracker: TaskTracker::new(), supervisor, shutdown }
+        let scheduler = Scheduler::new(Handle::current().metrics().num_workers());
+        Self { tracker: TaskTracker::new(), supervisor, shutdown, scheduler }
     }
 
     /// Starts the task of one client or one stream. It ends with the node; a panic affects only what the task owns.
@@ -46,6 +51,11 @@ impl Tasks {
     /// Starts a task that ends by itself, at the latest with the node. A panic ends the process.
     pub(crate) fn spawn_ending(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(self.supervisor.clone().ending(name, self.shutdown.clone(), task));
+    }
+
+    /// Returns the scheduler for tasks of clients, and for those that deliver to them.
+    pub(crate) fn scheduler(&self) -> &Scheduler {
+        &self.scheduler
     }
 
     /// Returns the token that is cancelled when the node stops.

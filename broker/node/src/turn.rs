@@ -16,9 +16,14 @@ pub(crate) const TURN: Duration = Duration::from_millis(2);
 pub(crate) struct Turn(Duration);
 
 impl Turn {
+    /// Returns whether the next [`run`](Self::run) yields.
+    pub(crate) fn is_over(&self) -> bool {
+        self.0 >= TURN
+    }
+
     /// Does a piece of work. Yields before it if the earlier pieces have taken a [`TURN`], or have caused [`crowding`].
     pub(crate) async fn run<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        if self.0 >= TURN {
+        if self.is_over() {
             tokio::task::yield_now().await;
             self.0 = Duration::ZERO;
         }

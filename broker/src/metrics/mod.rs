@@ -74,7 +74,7 @@ impl Metrics {
         TextEncoder::new().encode_to_string(&self.registry.gather())
     }
 
-    /// Measures until shutdown how late the runtime wakes a task.
+    /// Measures until shutdown how late its task runs after a timer.
     pub async fn measure_lag(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             let due = Instant::now() + LAG_INTERVAL;

@@ -19,6 +19,8 @@ use covey_log::segment::{self, Expect, Log};
 use covey_log::spare;
 use covey_mqtt::connection::{Context, Drain, Limits};
 use covey_mqtt::listener::Listener;
+use covey_mqtt::scheduler::Class;
+use covey_mqtt::session::Sessions as _;
 use covey_node::{self as node, Identity, Membership, Node, StartOptions};
 use covey_peer::{self as peer, Pool, Role, Tls, TlsError};
 use covey_raft::{StartError, Tuning};
@@ -354,7 +356,9 @@ impl Broker {
         process.spawn("access rules", access.clone().follow(process.stop.clone()));
         process.spawn("peer certificate", tls.clone().follow(process.stop.clone()));
         process.spawn("disk watchdog", hung_disk::watch(self.log.clone(), process.stop.clone()));
-        process.spawn("event loop lag", process.metrics.clone().measure_lag(process.stop.clone()));
+        // Behind all tasks of clients, so that it shows their wait.
+        let lag = process.metrics.clone().measure_lag(process.stop.clone());
+        process.spawn("event loop lag", self.node.sessions().scheduler().run(Class::Last, lag));
         let (identity, stop) = (self.identity.clone(), process.stop.clone());
         process.tasks.spawn(async move {
             if let Some(reason) = stop.run_until_cancelled(identity.obsolete()).await {

@@ -81,6 +81,7 @@ use self::quota::Accounts;
 use self::refusals::{RefusalLog, for_log};
 use self::slots::{Slots, permits};
 use crate::budget::Budget;
+use crate::scheduler::{Class, Scheduler};
 use crate::session::Sessions;
 
 /// State shared by the connections of a listener.
@@ -169,6 +170,10 @@ impl<N: Sessions, G: Guard> Context<N, G> {
         &self.send_buffers
     }
 
+    pub(crate) fn scheduler(&self) -> &Scheduler {
+        self.sessions.scheduler()
+    }
+
     pub(crate) fn places(&self) -> &Places {
         &self.places
     }
@@ -207,11 +212,14 @@ where
 {
     let span = info_span!("connection", peer = %arrival.address, client_id = tracing::field::Empty);
     // The handshake and the end are boxed, so that an idle connection keeps no memory for them, for these parameters or for a span.
-    let handshake = Box::pin(accept_or_refuse(io, arrival, context).instrument(span));
+    let scheduler = context.scheduler().clone();
+    let handshake =
+        Box::pin(scheduler.proceed(Class::Handshake, accept_or_refuse(io, arrival, context).instrument(span)));
     async move {
         let Some((mut io, mut open, _counted)) = handshake.await else { return };
-        let served = caught("connection", open.serve(&mut io)).await;
-        Box::pin(finish(open, &mut io, served.ok().and_then(Result::err))).await;
+        let user = scheduler.user(open.principal.name());
+        let served = scheduler.proceed(user, caught("connection", open.serve(&mut io))).await;
+        Box::pin(scheduler.proceed(user, finish(open, &mut io, served.ok().and_then(Result::err)))).await;
     }
 }
 

@@ -36,6 +36,7 @@ pub use transport::Transport;
 
 use self::send_buffer::BoundedSocket;
 use crate::connection::{Arrival, ClientCount, Context, Guard, Rejected};
+use crate::scheduler::Class;
 use crate::session::Sessions;
 
 /// Pause after the first failed accept.
@@ -94,6 +95,11 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
 
     /// Accepts until the node drains.
     pub async fn run(self) {
+        // Behind the handshakes. Sockets that are accepted faster would use up the places, while they can wait in the kernel.
+        self.context.scheduler().run(Class::Handshake, self.accept()).await;
+    }
+
+    async fn accept(&self) {
         let stopped = self.context.drain().stopped().clone();
         let (mut backoff, meters, mut releases) = (BACKOFF_MIN, self.context.meters(), interval(RELEASE));
         releases.set_missed_tick_behavior(MissedTickBehavior::Delay);

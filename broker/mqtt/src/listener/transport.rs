@@ -21,6 +21,7 @@ use super::proxy;
 use super::tls::{Socket, Tls};
 use super::web_socket::{self, WebSocket};
 use crate::connection::{self, Arrival, Context, Guard, Rejected};
+use crate::scheduler::Class;
 use crate::session::Sessions;
 
 /// Bytes that a TLS session holds while the socket takes none.
@@ -99,7 +100,8 @@ impl Transport {
         context: Arc<Context<N, G>>,
     ) -> impl Future<Output = ()> + Send {
         // Boxed, so that an idle connection keeps neither the memory of its handshakes nor that of these parameters.
-        let opening = Box::pin(self.open_or_refuse(socket, arrival, context));
+        let scheduler = context.scheduler().clone();
+        let opening = Box::pin(scheduler.run(Class::Handshake, self.open_or_refuse(socket, arrival, context)));
         opening
             .then(|opened| {
                 OptionFuture::from(opened.map(|(stream, arrival, context)| connection::serve(stream, arrival, context)))

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -23,8 +23,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct Rounds {
     /// Number of the last round that has begun.
     begun: AtomicU64,
-    /// Number and index of the last round that has ended. Locked during a round.
-    ended: Mutex<(u64, u64)>,
+    /// Number and index of the last round that has ended.
+    ended: watch::Sender<(u64, u64)>,
+    /// Locked during a round.
+    running: Mutex<()>,
 }
 
 impl Rounds {
@@ -33,12 +35,17 @@ impl Rounds {
     /// An earlier round would not do: its index may be below a write that was acknowledged before the call.
     pub(super) async fn share(&self, round: impl Future<Output = u64>) -> u64 {
         let too_early = self.begun.load(Ordering::SeqCst);
-        let mut ended = self.ended.lock().await;
-        if ended.0 <= too_early {
-            let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-            *ended = (number, round.await);
-        }
-        ended.1
+        let mut ended = self.ended.subscribe();
+        // Readers do not take their index one after the other under the lock: each of them may wait long for its turn to run.
+        let _running = tokio::select! {
+            biased;
+            Ok(last) = ended.wait_for(|(number, _)| *number > too_early) => return last.1,
+            running = self.running.lock() => running,
+        };
+        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let index = round.await;
+        self.ended.send_replace((number, index));
+        index
     }
 }
 
@@ -75,7 +82,7 @@ mod tests {
     use std::cell::RefCell;
     use std::future::ready;
 
-    use futures::future::join_all;
+    use futures::future::{FutureExt as _, join_all};
     use tokio::time::sleep_until;
 
     use super::*;
@@ -122,5 +129,15 @@ mod tests {
         let impatient = timeout(Duration::from_millis(5), shared(&rounds, began, 0));
         let (first, second) = tokio::join!(impatient, shared(&rounds, began, 1));
         assert_eq!((first.ok(), second), (None, 5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reader_that_does_not_run_keeps_no_other_from_the_index_of_their_round() {
+        let rounds = Rounds::default();
+        let reader = |index| Box::pin(rounds.share(tokio::task::yield_now().map(move |()| index)));
+        let mut readers = [1, 2, 3, 4].map(reader);
+        assert!(readers.iter_mut().all(|reader| reader.now_or_never().is_none()));
+        let [first, second, _waiting, last] = readers;
+        assert_eq!((first.await, second.await, last.now_or_never()), (1, 2, Some(2)));
     }
 }

@@ -111,7 +111,8 @@ pub(crate) struct RetainedMessages {
     numbers: Mutex<(Option<NodeEpoch>, u64)>,
     /// Requests for read indexes.
     rounds: read_index::Rounds,
-    /// Locked by the reading that searches, so that many of them take no more time from other tasks than one.
+    /// Locked by the reading of a leader that searches, so that many of them take no more time from other tasks than one. Those of
+    /// transient sessions take turns in the scheduler, where they must not hold a lock.
     turn: tokio::sync::Mutex<()>,
     /// Queue of [`run`](Self::run). A will waits for its write, and a session has 64 small ones in it at most.
     jobs: mpsc::UnboundedSender<Job>,
@@ -190,7 +191,7 @@ impl RetainedMessages {
         };
         let (found, after) = loop {
             let admitted = OptionFuture::from(reading.pace.as_deref().map(Pace::admit)).await;
-            let turn = self.turn.lock().await;
+            let turn = OptionFuture::from(admitted.is_some().then(|| self.turn.lock())).await;
             let now = self.replica.time();
             let slice = self.replica.state.read().slice(&reading.filter, reading.after.as_ref(), as_of, now);
             if !slice.0.is_empty() || slice.1.is_none() {

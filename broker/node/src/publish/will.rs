@@ -1,5 +1,6 @@
 //! Publishing of wills, by the leader of the shard that holds them.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
 use covey_core::topic::Name;
+use covey_mqtt::scheduler::{Class, Scheduler};
+use covey_mqtt::session::Sessions as _;
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, oneshot};
@@ -143,7 +146,8 @@ impl WillPublisher {
             publication.retained_index = Some(self.retain(&publication, is_empty, epoch).await?);
         }
         loop {
-            match in_turn(&self.turn, || self.router.route(&publication, Attempt::First, fill, epoch)).await {
+            let route = || self.router.route(&publication, Attempt::First, fill, epoch);
+            match in_turn(&self.turn, self.sessions.scheduler(), route).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,
@@ -165,9 +169,14 @@ impl WillPublisher {
     }
 }
 
-/// Does a piece of work in a turn that all wills share.
-async fn in_turn<T>(turn: &Mutex<Turn>, work: impl FnOnce() -> T) -> T {
-    turn.lock().await.run(work).await
+/// Does a piece of work in a turn that all wills share. Their receivers run between two turns, or thousands of wills would overflow
+/// their queues.
+async fn in_turn<T>(turn: &Mutex<Turn>, scheduler: &Scheduler, work: impl FnOnce() -> T) -> T {
+    let mut turn = turn.lock().await;
+    if turn.is_over() {
+        scheduler.run(Class::Last, ready(())).await;
+    }
+    turn.run(work).await
 }
 
 /// Sleeps for [`RECEIPT_PATIENCE`], unless no stream is open to a node whose transient sessions subscribe to the topic. After the
@@ -191,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_will_that_waits_holds_no_decoded_message() {
-        let needed = size_of::<Publication>() + size_of_val(&in_turn(&Mutex::default(), || ()));
+        let needed = size_of::<Publication>() + size_of_val(&in_turn(&Mutex::default(), &Scheduler::new(1), || ()));
         let size = future_size(WillPublisher::route);
         assert!(
             size < needed + size_of::<Message>(),
@@ -201,12 +210,12 @@ mod tests {
 
     #[tokio::test]
     async fn other_tasks_run_between_wills_that_take_long_to_route() {
-        let (busy, routed) = (Mutex::default(), std::cell::Cell::new(0));
+        let (busy, scheduler, routed) = (Mutex::default(), Scheduler::new(1), std::cell::Cell::new(0));
         let route = || {
             std::thread::sleep(TURN);
             routed.set(routed.get() + 1);
         };
-        let mut all = std::pin::pin!(futures::future::join_all((0..5).map(|_| in_turn(&busy, route))));
+        let mut all = std::pin::pin!(futures::future::join_all((0..5).map(|_| in_turn(&busy, &scheduler, route))));
         assert!(futures::poll!(&mut all).is_pending());
         assert_eq!(routed.get(), 1);
         all.await;
@@ -217,5 +226,15 @@ mod tests {
     fn the_author_of_a_will_keeps_its_format() {
         let author = WillAuthor { revision: 7, username: "ann", client_id: "c" };
         assert_eq!(author.append_to(b"packet"), &b"packet\x07\x03ann\x01c"[..]);
+    }
+
+    #[tokio::test]
+    async fn all_waiting_connections_run_between_two_turns_of_wills() {
+        let (turn, scheduler) = (Mutex::default(), Scheduler::new(1));
+        let connection = |_| tokio::spawn(scheduler.run(Class::User(0), async { std::thread::sleep(TURN) }));
+        let connections: Vec<_> = (0..20).map(connection).collect();
+        tokio::task::yield_now().await;
+        in_turn(&turn, &scheduler, || std::thread::sleep(TURN)).await;
+        assert!(in_turn(&turn, &scheduler, || connections.iter().all(tokio::task::JoinHandle::is_finished)).await);
     }
 }

@@ -10,6 +10,7 @@ use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::shard::{Claim, Claimed, End, Operation, Outcome, Will};
 use covey_mqtt::budget::Backlog;
 use covey_mqtt::events;
+use covey_mqtt::scheduler::{Scheduler, let_others_pass};
 use covey_mqtt::session::{Close, ConnectRequest, Connected, Message, Sessions};
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
@@ -43,6 +44,10 @@ impl Sessions for NodeSessions {
 
     fn is_serving(&self) -> bool {
         self.0.lease.valid_epoch().is_some() && !self.0.tasks.shutdown().is_cancelled()
+    }
+
+    fn scheduler(&self) -> &Scheduler {
+        self.0.tasks.scheduler()
     }
 
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<NodeSession>, ReasonCode> {
@@ -143,9 +148,16 @@ impl NodeSessions {
     async fn claim(&self, request: &ConnectRequest, epoch: NodeEpoch) -> Option<(ConnectionId, Outcome)> {
         let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
         let shard = self.0.shard_client_of(&request.client_id).clone();
-        let turn =
-            tokio::time::timeout(TURN_TIMEOUT, shard.turn_to_claim(&request.principal, &request.client_id)).await;
-        let turn = turn.ok().filter(|_| self.0.lease.epoch() == Some(epoch))?;
+        let in_turn = async {
+            let turn = shard.turn_to_claim(&request.principal, &request.client_id).await;
+            if self.0.registry.has_client(&request.client_id) {
+                // The former connection may not have read its DISCONNECT yet, which drops its will ([MQTT-3.14.4-3]).
+                let_others_pass().await;
+            }
+            turn
+        };
+        let turn = tokio::time::timeout(TURN_TIMEOUT, in_turn).await;
+        let turn = turn.ok().filter(|_| self.0.lease.epoch() == Some(epoch) && tokio::time::Instant::now() < until)?;
         let client: Box<str> = request.client_id.as_str().into();
         let will = request.will.as_ref().map(|will| will_of(will, request));
         let claim = |connection| Claim {

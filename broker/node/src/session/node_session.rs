@@ -74,8 +74,17 @@ impl NodeSession {
     /// Starts a task of this session. A panic closes the client's connection, whose requests would otherwise wait
     /// forever.
     pub(super) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let session = self.clone();
+        let (session, scheduler) = (self.clone(), self.context.tasks.scheduler());
+        let mut scheduled = scheduler.proceed(scheduler.user(&self.local.principal), Box::pin(task));
         self.context.tasks.spawn(name, async move {
+            let task = async {
+                tokio::select! {
+                    biased;
+                    () = &mut scheduled => {}
+                    // It must not wait for a turn any more: what it has left must precede the work of the next connection.
+                    () = session.local.events.closed() => scheduled.into_inner().await,
+                }
+            };
             if caught(name, task).await.is_err() {
                 session.local.close(Close::Failed);
             }

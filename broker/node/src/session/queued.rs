@@ -5,6 +5,7 @@ use covey_codec::{PacketId, QoS};
 use covey_core::retained::{self, Refusal};
 use covey_core::shard::{Once, Operation, Outcome, Publication};
 use covey_mqtt::budget::Budget;
+use covey_mqtt::scheduler::let_receivers_pass;
 use covey_mqtt::session::{Close, Message};
 use covey_types::OwnerEpoch;
 use futures::future::BoxFuture;
@@ -88,8 +89,11 @@ impl NodeSession {
                 }
             } else if let Some(committed) = commits.running.next().await {
                 self.route_committed(committed?, &mut commits.turn).await?;
-            } else if self.queue.lock().end() {
-                return Some(());
+            } else {
+                let_receivers_pass().await;
+                if self.queue.lock().end() {
+                    return Some(());
+                }
             }
         }
     }

@@ -179,6 +179,11 @@ impl Registry {
         self.sessions.lock().connections.len()
     }
 
+    /// Returns whether a connection here has this client id.
+    pub(super) fn has_client(&self, client: &str) -> bool {
+        self.sessions.lock().clients.contains_key(client)
+    }
+
     fn find(&self, client: &str, owner: OwnerEpoch) -> Option<Arc<LocalSession>> {
         self.sessions.lock().clients.get(client).filter(|session| session.owner == owner).cloned()
     }

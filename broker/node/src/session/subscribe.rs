@@ -181,6 +181,10 @@ impl NodeSession {
                 }
             }
             rest = next;
+            if rest.is_some() {
+                // The slice may have had nothing to wait for.
+                tokio::task::yield_now().await;
+            }
         }
     }
 

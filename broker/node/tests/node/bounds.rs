@@ -9,6 +9,7 @@ use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
 
 use crate::one_shard::single_node;
+use crate::shard_links::shard_of;
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
 pub(crate) const ENDED: Ended = Ended { drop_will: true, expiry: None };
@@ -22,7 +23,7 @@ fn large(topic: &str, qos: QoS) -> Message {
 /// Returns client ids of a shard.
 pub(crate) fn clients_of(shard: u16, name: &str) -> impl Iterator<Item = String> {
     let ids = (0..).map(move |number| format!("{name}-{number}"));
-    ids.filter(move |id| crc32c::crc32c(id.as_bytes()) % 8 == u32::from(shard))
+    ids.filter(move |id| shard_of(id) == GroupId::shard(ShardId::new(shard)))
 }
 
 /// Returns two of the three voters of shard 0, a shard that keeps its majority without them, and another node.
@@ -48,7 +49,7 @@ async fn a_shard_without_a_majority_holds_one_window_of_joins_however_often_memb
     }
     let texts = (0..).map(|number| format!("$share/{}{number}/t", "g".repeat(60_000)));
     let mut shares =
-        texts.filter(|share| crc32c::crc32c(share.as_bytes()).is_multiple_of(8)).map(|share| filter(&share));
+        texts.filter(|share| shard_of(share) == GroupId::shard(ShardId::new(0))).map(|share| filter(&share));
     for client in clients_of(sound, "member").take(12) {
         let connected = cluster.admitted(here, &client).await;
         drop(connected.session.subscribe(shares.by_ref().take(16).collect()));

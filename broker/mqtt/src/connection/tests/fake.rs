@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::budget::{Backlog, Budget};
 use crate::connection::{AuthRequest, AuthStep, Denial, Denied, Guard, Principal};
 use crate::events;
+use crate::scheduler::Scheduler;
 use crate::session::{ConnectRequest, Connected, Ended, Event, Message, Published, Session, Sessions, Subscription};
 
 /// A call of a connection to its session.
@@ -69,6 +70,7 @@ pub(super) struct Fake {
     full: AtomicBool,
     /// Of all sessions, on a node with a budget of 1 MiB.
     pub(super) backlog: Backlog,
+    scheduler: Scheduler,
 }
 
 impl Default for Fake {
@@ -88,7 +90,8 @@ impl Default for Fake {
             events: Vec::new(),
         };
         let backlog = Backlog::new(Budget::new(1 << 20));
-        Self { state: Mutex::new(state), serving: AtomicBool::new(true), full: AtomicBool::new(false), backlog }
+        let (serving, full) = (AtomicBool::new(true), AtomicBool::new(false));
+        Self { state: Mutex::new(state), serving, full, backlog, scheduler: Scheduler::new(1) }
     }
 }
 
@@ -168,6 +171,10 @@ impl Sessions for Node {
 
     fn is_serving(&self) -> bool {
         self.0.serving.load(Ordering::SeqCst)
+    }
+
+    fn scheduler(&self) -> &Scheduler {
+        &self.0.scheduler
     }
 
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<FakeSession>, ReasonCode> {

@@ -11,8 +11,8 @@ use covey_codec::packet::{
 use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, encode};
 use covey_tests::Result;
 use covey_tests::client::{Client, Options};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
 use ProtocolVersion::{V5, V311};
@@ -21,9 +21,11 @@ use ProtocolVersion::{V5, V311};
 const HUGE: [u8; 4] = [0xFF, 0xFF, 0xFF, 0x7F];
 /// Publishes that an MQTT 5 client may have unacknowledged.
 const RECEIVE_MAXIMUM: u16 = 64;
+/// Topic of floods.
+const FLOODED: &str = "hostile/flood";
 
 /// Where attackers connect.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Target {
     /// Addresses of the listeners: mqtt, mqtts, ws and wss.
     pub(super) sockets: Vec<String>,
@@ -95,20 +97,50 @@ impl Attack {
     }
 }
 
+/// Connections that all publish small messages at QoS 0, as fast as the broker takes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Crowd {
+    /// The messages have no subscriber.
+    Publishers,
+    /// All members subscribe to them, with transient sessions.
+    Transient,
+    /// The same with durable sessions.
+    Durable,
+}
+
+impl Crowd {
+    /// Connects a member, and returns its attack. That ends with its connection.
+    pub(super) async fn connect(self, target: &Target, member: usize) -> Result<impl Future<Output = ()> + use<>> {
+        let mut stream = target.session(V5, member, self == Self::Durable).await?;
+        if self != Self::Publishers {
+            exchange(&mut stream, &subscribe(1, std::iter::once(FLOODED.to_owned()), QoS::AtMostOnce)?, 6).await?;
+        }
+        let (deliveries, publishes) = stream.into_split();
+        flooding(publishes, deliveries)
+    }
+}
+
 impl Target {
     /// Connects to one of the addresses.
     async fn dial(&self, addresses: &[String], attacker: usize) -> Result<TcpStream> {
-        let stream = TcpStream::connect(address(addresses, attacker)?).await?;
+        let socket = TcpSocket::new_v4()?;
+        // The kernel would give each of thousands of sockets megabytes.
+        socket.set_send_buffer_size(64 << 10)?;
+        let stream = socket.connect(address(addresses, attacker)?.parse()?).await?;
         self.opened.fetch_add(1, Ordering::Relaxed);
         Ok(stream)
     }
 
     /// Connects as an MQTT client and returns its stream behind the CONNACK. A session outlives it by a second.
     async fn admitted(&self, version: ProtocolVersion, attacker: usize) -> Result<TcpStream> {
+        self.session(version, attacker, version == V5).await
+    }
+
+    async fn session(&self, version: ProtocolVersion, attacker: usize, is_durable: bool) -> Result<TcpStream> {
         let mut stream = self.dial(&self.streams, attacker).await?;
         let mut connect = Connect::new(version, text(&format!("hostile-{attacker}-{}", rand::random::<u32>()))?);
         connect.clean_start = true;
-        connect.properties.session_expiry_interval = (version == V5).then_some(1);
+        connect.properties.session_expiry_interval = is_durable.then_some(1);
         stream.write_all(&encoded(&Packet::Connect(Box::new(connect)), version)?).await?;
         // Type, remaining length, flags and reason, then the properties.
         let [_, remaining, _, reason] = stream.read_u32().await?.to_be_bytes();
@@ -235,17 +267,25 @@ fn publish(topic: &str, qos: QoS, number: u16, size: usize, retain: bool, versio
 
 async fn flood(target: &Target, attacker: usize) -> Result<()> {
     let mut subscriber = target.admitted(V5, attacker).await?;
-    let topic = "hostile/flood";
-    subscriber.write_all(&subscribe(1, std::iter::once(topic.to_owned()), QoS::AtMostOnce)?).await?;
-    let mut publisher = target.admitted(V5, attacker).await?;
-    let packets = publish(topic, QoS::AtMostOnce, 1, 100, false, V5)?.repeat(1000);
-    let publishing = async { while publisher.write_all(&packets).await.is_ok() {} };
-    let mut nowhere = tokio::io::sink();
-    tokio::select! {
-        () = publishing => {}
-        _ = tokio::io::copy(&mut subscriber, &mut nowhere) => {}
-    }
+    subscriber.write_all(&subscribe(1, std::iter::once(FLOODED.to_owned()), QoS::AtMostOnce)?).await?;
+    flooding(target.admitted(V5, attacker).await?, subscriber)?.await;
     Ok(())
+}
+
+/// Returns a future that publishes at QoS 0 and discards what it reads, until one of the streams ends.
+fn flooding<W: AsyncWrite + Unpin, R: AsyncRead + Unpin>(
+    mut publisher: W,
+    mut subscriber: R,
+) -> Result<impl Future<Output = ()>> {
+    let packets = publish(FLOODED, QoS::AtMostOnce, 1, 100, false, V5)?.repeat(500);
+    Ok(async move {
+        let publishing = async { while publisher.write_all(&packets).await.is_ok() {} };
+        let mut nowhere = tokio::io::sink();
+        tokio::select! {
+            () = publishing => {}
+            _ = tokio::io::copy(&mut subscriber, &mut nowhere) => {}
+        }
+    })
 }
 
 /// Publishes 20 MB or more to a subscriber that neither reads nor acknowledges.

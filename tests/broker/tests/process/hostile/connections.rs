@@ -94,15 +94,15 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
         // The calm time is long enough for the broker to release what these clients have left.
         warm_up(&local.address(0)).await?;
     }
-    let mut probe = Probe::start(local.address(0))?;
+    let mut probe = Probe::start(local.address(0), Options::nobody("probe"))?;
     if is_long {
         yield_to_others()?;
     }
     sleep(time).await;
-    let (calm, before) = (probe.p99()?, resident(pid)?);
+    let (calm, before) = (probe.p99().await?, resident(pid)?);
 
     let attackers = attack(&target, time.max(SHORTEST)).await;
-    let (p99, during, end, count) = (probe.p99()?, resident(pid)?, Instant::now(), attackers.len());
+    let (p99, during, end, count) = (probe.p99().await?, resident(pid)?, Instant::now(), attackers.len());
     timeout(CLOSED_AFTER, attackers.join_all()).await.context("the broker keeps a hostile connection")?;
     let sockets = target.opened.load(Ordering::Relaxed);
     println!(

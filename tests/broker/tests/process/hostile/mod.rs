@@ -5,13 +5,15 @@
 
 mod attacks;
 mod connections;
+mod crowds;
 mod probe;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use covey_tests::client::Options;
 use covey_tests::local::{Local, free_ports};
 use covey_tests::{Result, wait};
 use tokio::task::JoinSet;
@@ -73,8 +75,7 @@ fn latency_slack(time: Duration) -> Duration {
 
 /// Finds the ways to the listeners of broker 0.
 async fn target(local: &Local, authority: &Authority) -> Result<Target> {
-    let mut target =
-        Target { sockets: vec![], streams: vec![], tls: vec![], requests: vec![], opened: AtomicUsize::new(0) };
+    let mut target = Target::default();
     for (position, (_, has_tls, has_web_socket)) in LISTENERS.into_iter().enumerate() {
         let socket = local.listener(0, position);
         target.streams.push(tunnel(socket.clone(), has_tls, has_web_socket, authority.client.clone()).await?);
@@ -122,15 +123,15 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
     authority.write(&file, 1)?;
     let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
     let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
-    let mut probe = Probe::start(local.address(0))?;
+    let mut probe = Probe::start(local.address(0), Options::nobody("probe"))?;
     sleep(CALM).await;
-    let (calm, before, log_before) = (probe.p99()?, resident(pid)?, log_bytes(&local).await?);
+    let (calm, before, log_before) = (probe.p99().await?, resident(pid)?, log_bytes(&local).await?);
     println!("before: p99 {calm:?}, {} MiB", before >> 20);
 
     let mut late = vec![];
     for (attack, attackers) in ATTACKS {
         let sockets = run(attack, attackers, &target, time).await;
-        let p99 = probe.p99().with_context(|| format!("during {attack:?}"))?;
+        let p99 = probe.p99().await.with_context(|| format!("during {attack:?}"))?;
         println!("{attack:?}: {sockets} sockets, p99 {p99:?}, {} MiB afterwards", resident(pid)? >> 20);
         assert!(sockets >= attackers, "{attack:?}: only {sockets} of {attackers} attackers have connected");
         if p99 > 2 * calm + latency_slack(time) {

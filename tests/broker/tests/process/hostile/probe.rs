@@ -21,28 +21,29 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Starts the client, which stops when this value is dropped.
-    pub(super) fn start(address: String) -> Result<Self> {
+    pub(super) fn start(address: String, options: Options) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (sender, latencies) = mpsc::unbounded_channel();
-        std::thread::spawn(move || runtime.block_on(measure(&address, &sender)));
+        std::thread::spawn(move || runtime.block_on(measure(&address, &options, &sender)));
         Ok(Self { latencies })
     }
 
-    /// Returns the 99th percentile of the latencies since the last call.
+    /// Waits for the message that is on its way, which may be the slowest, and returns the 99th percentile of the latencies since
+    /// the last call.
     ///
     /// # Errors
-    /// Fails if the client has lost its connection, or no message has arrived.
-    pub(super) fn p99(&mut self) -> Result<Duration> {
+    /// Fails if the client has lost its connection, or its message does not arrive.
+    pub(super) async fn p99(&mut self) -> Result<Duration> {
         let mut latencies: Vec<Duration> = std::iter::from_fn(|| self.latencies.try_recv().ok()).collect();
-        anyhow::ensure!(!self.latencies.is_closed(), "another client has lost its connection");
+        latencies.push(self.latencies.recv().await.context("another client has lost its connection or its message")?);
         latencies.sort_unstable();
         latencies.get(latencies.len() * 99 / 100).copied().context("no message of another client has arrived")
     }
 }
 
 /// Sends messages until one fails, or nobody wants the latencies any more.
-async fn measure(address: &str, latencies: &mpsc::UnboundedSender<Duration>) -> Result<()> {
-    let (mut client, _) = Client::admitted(address, &Options::nobody("probe")).await?;
+async fn measure(address: &str, options: &Options, latencies: &mpsc::UnboundedSender<Duration>) -> Result<()> {
+    let (mut client, _) = Client::admitted(address, options).await?;
     client.subscribe("probe").await?;
     loop {
         let begin = Instant::now();

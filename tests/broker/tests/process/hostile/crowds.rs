@@ -1,0 +1,78 @@
+//! Thousands of busy connections of one user on one of three brokers. That broker keeps its lease and its leaderships, and serves
+//! another user (docs/adr/0055-scheduler.md).
+
+use std::time::Duration;
+
+use covey_tests::Result;
+use covey_tests::client::Options;
+use covey_tests::crowd::allow_many_sockets;
+use covey_tests::local::{Local, binary, free_ports};
+use tokio::process::Command;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::attacks::{Crowd, Target};
+use super::duration;
+use super::probe::Probe;
+use crate::listeners::Authority;
+use crate::{folder, series};
+
+/// The other user. The crowd has none.
+const USER: &str = "---\napiVersion: covey.io/v1alpha1\nkind: MqttUser\nmetadata: {name: other}\nspec:\n  \
+                    clusterRef: {name: prod}\n  authentication: {password: {generate: true}}\n  \
+                    acl: [{allow: [Publish, Subscribe], topics: [probe]}]\n";
+/// Time without the crowd, in which the latency is measured.
+const CALM: Duration = Duration::from_secs(2);
+
+/// Returns the changes of leaders in each group, as a broker without the crowd has seen them.
+async fn leader_changes(local: &Local) -> Result<Vec<u64>> {
+    let changes = series(local, 1, "mqtt_broker_raft_leader_changes_total").await;
+    anyhow::ensure!(!changes.is_empty(), "no metrics");
+    Ok(changes)
+}
+
+/// Lets a crowd attack brokers with this many threads, and returns the p99 of a durable session of the other user.
+#[expect(clippy::print_stdout, reason = "the figures are for docs/testing.md")]
+async fn p99_beside(crowd: Crowd, members: usize, threads: &str) -> Result<Duration> {
+    let (folder, mut command) = (folder().await?, Command::new(binary()?));
+    allow_many_sockets()?;
+    let file = folder.path().join("cluster.yaml");
+    std::fs::write(&file, Authority::new()?.manifest(3)? + USER)?;
+    command.env("TOKIO_WORKER_THREADS", threads);
+    let local = Local::start_by(command, &file, &folder.path().join("data"), free_ports(4)?).await?;
+    let target = Target { streams: vec![local.address(0)], ..Target::default() };
+    let mut attacks = Vec::new();
+    for member in 0..members {
+        attacks.push(crowd.connect(&target, member).await?);
+    }
+    let mut probe = Probe::start(local.address(0), Options::new("probe", "other", &local.password("other")?))?;
+    sleep(CALM).await;
+    let (calm, changes) = (probe.p99().await?, leader_changes(&local).await?);
+
+    let mut attackers: JoinSet<()> = attacks.into_iter().collect();
+    sleep(duration()?).await;
+    let p99 = probe.p99().await?;
+    println!("{members} of {crowd:?}, {threads} threads: p99 {calm:?} before, {p99:?} during");
+    // The broker closes members that fall behind while its budget is exceeded.
+    let closed = std::iter::from_fn(|| attackers.try_join_next()).count();
+    assert!(closed < members / 2, "the attack has ended early: {closed} connections are closed");
+    assert_eq!(leader_changes(&local).await?, changes, "a group has another leader");
+    local.crash().await?;
+    Ok(p99)
+}
+
+#[tokio::test]
+async fn a_crowd_of_publishers_does_not_stall_a_broker() -> Result<()> {
+    for threads in ["1", "2"] {
+        assert!(p99_beside(Crowd::Publishers, 2000, threads).await? < Duration::from_millis(500));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_crowd_that_publishes_to_itself_does_not_stall_a_broker() -> Result<()> {
+    assert!(p99_beside(Crowd::Transient, 500, "1").await? < Duration::from_millis(500));
+    // These messages share the links of the shards with those of the other user.
+    assert!(p99_beside(Crowd::Durable, 500, "1").await? < Duration::from_secs(6));
+    Ok(())
+}
