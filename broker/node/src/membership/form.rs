@@ -87,6 +87,7 @@ impl Membership {
     /// Starts the steps that follow the binding of the disk. The receiver gets the result of the groups' initialization.
     fn spawn_formation(&self, cluster: Uuid, members: FirstMembers) -> oneshot::Receiver<Result<(), InitializeError>> {
         info!(%cluster, members = members.len(), "forming the cluster");
+        self.node.format_level.note_formation();
         let (node, dir) = (self.node.clone(), self.identity.dir());
         let voters: BTreeMap<NodeId, Member> =
             members.iter().map(|(id, ordinal)| (*id, Member { ordinal: *ordinal })).collect();

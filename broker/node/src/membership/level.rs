@@ -2,13 +2,15 @@
 //! until then from the levels that its shards have stored.
 //!
 //! Invariant: a node proposes an entry of a level only after every member has run a version that reads it. An earlier
-//! version would end at such an entry, or apply it differently. The level never falls, since there is no downgrade.
+//! version would end at such an entry, or apply it differently. Only a first member that is down while its cluster is formed does
+//! not count (docs/adr/0056-level-of-a-new-cluster.md). The level never falls, since there is no downgrade.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Membership;
@@ -21,7 +23,16 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Level that all members are known to have; cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FormatLevel(Arc<AtomicU32>);
+pub(crate) struct FormatLevel(Arc<Known>);
+
+#[derive(Debug, Default)]
+struct Known {
+    level: AtomicU32,
+    /// Set from the formation of the cluster on this node until another member has reported.
+    is_new: AtomicBool,
+    /// Cancelled when this node has taken in reports.
+    asked: CancellationToken,
+}
 
 impl FormatLevel {
     /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
@@ -61,20 +72,39 @@ impl FormatLevel {
     pub(crate) fn raise_to(&self, level: u32) {
         // Every shard calls this after it has applied entries. A write each time would move the cache line between the cores.
         if level > self.get() {
-            self.0.fetch_max(level, Ordering::Relaxed);
+            self.0.level.fetch_max(level, Ordering::Relaxed);
         }
     }
 
     /// Returns the level. It can exceed [`OWN`](Self::OWN) on a node that was downgraded.
     pub(crate) fn get(&self) -> u32 {
-        self.0.load(Ordering::Relaxed)
+        self.0.level.load(Ordering::Relaxed)
+    }
+
+    /// Notes that this node forms the cluster.
+    pub(super) fn note_formation(&self) {
+        self.0.is_new.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits for the first reports, unless a shard has stored a level. Clients would get only the guarantees of level 0 until then.
+    pub(crate) async fn until_known(&self) {
+        if self.get() == 0 {
+            self.0.asked.cancelled().await;
+        }
     }
 
     /// Takes in the reports of all other members. What one of them has learnt before holds for members that are down.
     fn learn(&self, reports: &Reports) {
-        let levels = reports.values().map(|report| report.as_ref().map_or(0, |report| report.level));
+        let is_new = self.0.is_new.load(Ordering::Relaxed) && self.get() == 0;
+        if is_new && !reports.is_empty() && reports.values().all(Option::is_none) {
+            return;
+        }
+        let counted = reports.values().filter(|report| report.is_some() || !is_new);
+        let levels = counted.map(|report| report.as_ref().map_or(0, |report| report.level));
         let learnt = reports.values().flatten().map(|report| report.cluster_level);
         self.raise_to(learnt.fold(levels.fold(Self::OWN, u32::min), u32::max));
+        self.0.is_new.store(false, Ordering::Relaxed);
+        self.0.asked.cancel();
     }
 }
 
@@ -118,6 +148,7 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use covey_types::NodeId;
+    use futures::FutureExt as _;
 
     use super::*;
     use crate::lease::Report;
@@ -143,5 +174,17 @@ mod tests {
         assert!(!is_current(report(OWN, 0), None), "one is down and may have an earlier version");
         assert!(is_current(report(OWN, 0), report(OWN, 0)));
         assert!(is_current(report(OWN, OWN), None), "the other one has seen its version");
+    }
+
+    #[test]
+    fn a_new_cluster_takes_the_level_of_the_members_that_report_first() {
+        let level = FormatLevel::default();
+        level.note_formation();
+        let learn = |one: Option<u32>| {
+            let report = one.map(|level| Report { level, ..Report::default() });
+            level.learn(&Reports::from([(NodeId::new(1), report), (NodeId::new(2), None)]));
+            level.until_known().now_or_never().map(|()| level.get())
+        };
+        assert_eq!([None, Some(OWN - 1), Some(OWN)].map(learn), [None, Some(OWN - 1), Some(OWN - 1)]);
     }
 }

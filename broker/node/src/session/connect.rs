@@ -150,6 +150,7 @@ impl NodeSessions {
         let shard = self.0.shard_client_of(&request.client_id).clone();
         let in_turn = async {
             let turn = shard.turn_to_claim(&request.principal, &request.client_id).await;
+            self.0.format_level.until_known().await;
             if self.0.registry.has_client(&request.client_id) {
                 // The former connection may not have read its DISCONNECT yet, which drops its will ([MQTT-3.14.4-3]).
                 let_others_pass().await;

@@ -63,6 +63,8 @@ async fn nodes_do_not_vote_before_they_are_told_and_form_the_cluster_without_the
         running.membership.initialize(&request).await.unwrap();
     }
     cluster.all_serve().await;
+    cluster.admitted(1, "first").await;
+    assert!(cluster.node(1).is_format_level_current(), "a client is served without the guarantees of this version");
 }
 
 /// Only a leader of meta lets such a node join, so the others may need its vote first.

@@ -196,7 +196,8 @@ fn rush(world: &mut World) {
     world.pace = usual;
 }
 
-fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration) {
+/// Begins a fault of a node, or of its links with `other`.
+pub(crate) fn inject(world: &mut World, fault: Fault, (node, other): Link, until: Duration) {
     tracing::info!(?fault, node, other, ?until);
     count(&format!("{fault:?}"));
     let links = links_of(world, node);

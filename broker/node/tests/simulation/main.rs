@@ -21,6 +21,7 @@ mod departure;
 mod disk;
 mod faults;
 mod files;
+mod formation;
 mod full_queues;
 mod history;
 mod machine;
@@ -66,6 +67,8 @@ const EXPECTED: &[&str] = &[
     operator::LEFT,
     operator::JOINED,
     files::INTERRUPTED,
+    formation::FAULTS,
+    formation::WITHOUT_ONE,
     schedules::REFUSALS,
     schedules::RESENT_CLAIMS,
     resubscribe::ROUNDS,

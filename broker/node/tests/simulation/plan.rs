@@ -12,10 +12,10 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use crate::client::Pace;
 use crate::faults::Fault;
 use crate::world::World;
-use crate::{resubscribe, schedules};
+use crate::{formation, resubscribe, schedules};
 
 /// Faults that can come any number of times, in a cluster of any size.
-const KINDS: [Fault; 16] = [
+pub(crate) const KINDS: [Fault; 16] = [
     Fault::Isolation,
     Fault::CutInbound,
     Fault::CutOutbound,
@@ -49,6 +49,8 @@ pub(crate) struct Plan {
     pub(crate) pace: Pace,
     /// Most messages that a publisher sends at once.
     pub(crate) burst: usize,
+    /// Forms the cluster.
+    pub(crate) formation: fn(&mut World),
     /// Runs before the faults.
     pub(crate) schedule: Option<fn(&mut World)>,
     /// Set if one client has sessions with thousands of filters.
@@ -136,6 +138,7 @@ impl Plan {
             link_delay: time([5, 5, 20]),
             pace: if is_long { Pace::CALM } else { Pace(rng.random_range(2..=6)) },
             burst: if is_long { 3 } else { pick(&[6, 16, 16], rng) },
+            formation: if schedule.is_some() { formation::without_faults } else { formation_of(seed) },
             schedule,
             has_ballast,
             subject,
@@ -153,6 +156,14 @@ fn pick<T: Copy>(items: &[T], rng: &mut StdRng) -> T {
 
 fn rolls_a_disk_back(seed: u64) -> bool {
     seed % 16 == 1
+}
+
+fn formation_of(seed: u64) -> fn(&mut World) {
+    match seed % 9 {
+        0 | 4 => formation::without_one,
+        1 | 5 => formation::with_faults,
+        _ => formation::without_faults,
+    }
 }
 
 fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {

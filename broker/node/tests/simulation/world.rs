@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::config::Config;
-use covey_contract::proto;
 use covey_node::Node;
 use covey_types::GroupId;
 
@@ -61,7 +60,7 @@ impl World {
             .collect();
         let mut world =
             Self { machines, network, clients: Vec::new(), pace: Pace::FINISH, operator: None, terms: BTreeMap::new() };
-        world.form();
+        (plan.formation)(&mut world);
         let roles = [[Role::Publisher; PUBLISHERS].as_slice(), &[Role::Subscriber; 4], &[Role::Visitor; 2]].concat();
         world.clients.push(Client::new(roles.len(), Role::Watcher, QoS::ExactlyOnce));
         for number in 1..=nodes {
@@ -98,19 +97,6 @@ impl World {
     /// Returns the first client with this role.
     pub(crate) fn client(&mut self, role: Role) -> &mut Client {
         self.clients.iter_mut().find(|client| client.role == role).unwrap()
-    }
-
-    fn form(&mut self) {
-        self.run_until("all nodes have started", |world| world.nodes().count() == world.machines.len());
-        let members =
-            self.nodes().zip(0..).map(|(node, ordinal)| proto::Member { ordinal, node_id: node.id().to_string() });
-        let request =
-            proto::InitializeRequest { cluster_id: uuid::Uuid::new_v4().to_string(), members: members.collect() };
-        for machine in &self.machines {
-            let request = request.clone();
-            machine.spawn(|(_, membership)| async move { membership.initialize(&request).await.unwrap() });
-        }
-        self.run_until("the cluster is formed", Self::is_whole);
     }
 
     /// Runs until the cluster is whole and the clients have completed their operations. They begin no more.
