@@ -105,6 +105,10 @@ impl Membership {
                 drop(node.raft.propose_at_leader(GroupId::META, command.encode()).await);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
+            // Until then a restart has to know that the cluster is new (docs/adr/0056-level-of-a-new-cluster.md).
+            while node.replicas.iter().all(|replica| replica.state.lock().format_level() == 0) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
             // A file that remains is harmless: a group with a log or a vote is not initialized again.
             if let Err(error) = fs::remove_file(dir.join(FILE)) {
                 warn!(%error, file = FILE, "failed to delete the first members");

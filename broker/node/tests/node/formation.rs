@@ -81,3 +81,22 @@ async fn a_voter_that_has_the_members_votes_although_it_has_failed_to_bind_its_d
     cluster.lead(GroupId::META, 1).await;
     assert_eq!(cluster.nodes[2].as_ref().unwrap().membership.identity().cluster(), None);
 }
+
+#[tokio::test]
+async fn members_that_restart_right_after_the_formation_have_its_level_although_one_is_absent() {
+    let mut cluster = TestCluster::fresh(3).await;
+    let request = cluster.formation();
+    cluster.stop(0).await;
+    for running in cluster.nodes.iter().flatten() {
+        running.membership.initialize(&request).await.unwrap();
+    }
+    until("the first members are deleted", || (1..3).all(|ordinal| cluster.written(ordinal, "forming").is_none()))
+        .await;
+    for ordinal in 1..3 {
+        cluster.stop(ordinal).await;
+    }
+    for ordinal in 1..3 {
+        cluster.start(ordinal).await;
+    }
+    until("the level is known", || cluster.node(1).is_format_level_current()).await;
+}
