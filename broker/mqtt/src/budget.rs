@@ -156,6 +156,8 @@ struct Waiting {
     qos0_bytes: AtomicUsize,
     /// True while the socket of the connection takes no bytes.
     is_blocked: AtomicBool,
+    /// True while the connection may have packets left that it is about to handle.
+    is_busy: AtomicBool,
 }
 
 impl Waiting {
@@ -217,8 +219,8 @@ impl Drop for Records {
 impl Backlog {
     /// Returns the empty backlog of a connection on a node with this budget.
     pub fn new(node: Budget) -> Self {
-        let (bytes, qos0_bytes, is_blocked) = Default::default();
-        Self(Arc::new(Waiting { node, bytes, qos0_bytes, is_blocked }))
+        let (bytes, qos0_bytes, is_blocked, is_busy) = Default::default();
+        Self(Arc::new(Waiting { node, bytes, qos0_bytes, is_blocked, is_busy }))
     }
 
     /// Returns the budget of the node.
@@ -255,6 +257,16 @@ impl Backlog {
     /// Notes whether the connection waits for its client to read.
     pub(crate) fn set_blocked(&self, is_blocked: bool) {
         self.0.is_blocked.store(is_blocked, Relaxed);
+    }
+
+    /// Notes whether the connection has work left, such as packets that it has read.
+    pub fn set_busy(&self, is_busy: bool) {
+        self.0.is_busy.store(is_busy, Relaxed);
+    }
+
+    /// Returns whether the connection has work left.
+    pub fn is_busy(&self) -> bool {
+        self.0.is_busy.load(Relaxed)
     }
 
     /// Reports [`crowding`] if many QoS 0 messages wait only for their connection to run. A slow client must not slow down their

@@ -30,7 +30,7 @@ const PACKET_PATIENCE: u8 = 20;
 /// The part of a connection in the budget of its node.
 #[derive(Debug)]
 pub(super) struct Memory {
-    backlog: Backlog,
+    pub(super) backlog: Backlog,
     /// For its buffers and its unanswered packets.
     charge: Charge,
     /// For its topic aliases.

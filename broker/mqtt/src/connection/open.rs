@@ -17,6 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
+use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::info;
@@ -305,6 +306,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if due < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(due);
             }
+            self.memory.backlog.set_busy(self.holds_too_much() || !has_budget_remaining());
             let is_due = {
                 let wake = tokio::select! {
                     stream = progress(io, &mut self.input, &mut self.output, readable) => Wake::Stream(stream?),
@@ -315,6 +317,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                     () = &mut leave => Wake::Leave,
                     () = &mut timer => Wake::Timer,
                 };
+                self.memory.backlog.set_busy(true);
                 let is_due = matches!(wake, Wake::Timer);
                 self.on_wake(wake)?;
                 is_due

@@ -32,6 +32,10 @@ use crate::transient::TransientSession;
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The part of it in which it may wait for earlier CONNECTs with its client id. A later claim would only close their connection.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time after which a CONNECT gives the former connection of its client no further turn. That one may never stop sending.
+const FORMER_PATIENCE: Duration = Duration::from_secs(1);
+/// Pause between two looks at that connection.
+const FORMER_INTERVAL: Duration = Duration::from_millis(2);
 /// Bytes of the reserve of a volume that the wills which one node publishes may take.
 const WILL_RESERVE_BYTES: u64 = 16 << 20;
 
@@ -151,10 +155,7 @@ impl NodeSessions {
         let in_turn = async {
             let turn = shard.turn_to_claim(&request.principal, &request.client_id).await;
             self.0.format_level.until_known().await;
-            if self.0.registry.has_client(&request.client_id) {
-                // The former connection may not have read its DISCONNECT yet, which drops its will ([MQTT-3.14.4-3]).
-                let_others_pass().await;
-            }
+            self.let_former_connection_finish(&request.client_id).await;
             turn
         };
         let turn = tokio::time::timeout(TURN_TIMEOUT, in_turn).await;
@@ -188,6 +189,20 @@ impl NodeSessions {
             });
         }
         None
+    }
+
+    /// Gives a connection with this client id the turns that it needs for its packets. The last one may be a DISCONNECT, which drops its
+    /// will ([MQTT-3.14.4-3]).
+    async fn let_former_connection_finish(&self, client: &str) {
+        let began = tokio::time::Instant::now();
+        while let Some(former) = self.0.registry.backlog_of(client) {
+            // Before a turn it does not know of new packets.
+            let_others_pass().await;
+            if !former.is_busy() || began.elapsed() >= FORMER_PATIENCE {
+                return;
+            }
+            tokio::time::sleep(FORMER_INTERVAL).await;
+        }
     }
 
     /// Registers a session whose claim is committed and returns it for the connection.

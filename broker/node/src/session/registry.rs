@@ -9,7 +9,7 @@ use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Once, Publication};
 use covey_core::subscriptions::{Match, Matches};
 use covey_core::topic::{Name, SplitName};
-use covey_mqtt::budget::Budget;
+use covey_mqtt::budget::{Backlog, Budget};
 use covey_mqtt::session::{Close, Delivery, Message};
 use covey_types::{ConnectionId, InboxSeq, OwnerEpoch};
 use parking_lot::Mutex;
@@ -179,9 +179,9 @@ impl Registry {
         self.sessions.lock().connections.len()
     }
 
-    /// Returns whether a connection here has this client id.
-    pub(super) fn has_client(&self, client: &str) -> bool {
-        self.sessions.lock().clients.contains_key(client)
+    /// Returns the backlog of the connection here that has this client id.
+    pub(super) fn backlog_of(&self, client: &str) -> Option<Backlog> {
+        self.sessions.lock().clients.get(client).map(|session| session.backlog.clone())
     }
 
     fn find(&self, client: &str, owner: OwnerEpoch) -> Option<Arc<LocalSession>> {

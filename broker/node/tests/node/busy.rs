@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_mqtt::scheduler::{Class, Scheduler};
-use covey_mqtt::session::{ConnectRequest, Ended, Message, Session, Sessions, Subscription};
+use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Session, Sessions, Subscription};
 use futures::future::{join, join_all};
 use tokio::task::{JoinSet, yield_now};
 
@@ -18,13 +18,13 @@ fn user(scheduler: &Scheduler) -> Class {
     scheduler.user(&request("any", 0).principal)
 }
 
-/// Starts tasks that together take half a second for one turn each. They end with the result.
-async fn crowd(scheduler: &Scheduler) -> JoinSet<()> {
+/// Starts tasks that together take so many milliseconds for one turn each. They end with the result.
+async fn crowd(scheduler: &Scheduler, count: usize) -> JoinSet<()> {
     let busy = async || loop {
         std::thread::sleep(Duration::from_millis(1));
         yield_now().await;
     };
-    let tasks = (0..500).map(|_| scheduler.run(user(scheduler), busy())).collect();
+    let tasks = (0..count).map(|_| scheduler.run(user(scheduler), busy())).collect();
     yield_now().await;
     scheduler.run(Class::Last, ready(())).await;
     tasks
@@ -39,9 +39,13 @@ async fn a_connect_does_not_overtake_the_disconnect_of_its_client() {
     let former = cluster.admit(0, device.clone()).await;
 
     let scheduler = cluster.sessions(0).scheduler();
-    let busy = crowd(scheduler).await;
-    let leaving =
-        scheduler.run(user(scheduler), async { drop(former.session.end(Ended { drop_will: true, expiry: None })) });
+    let busy = crowd(scheduler, 150).await;
+    let leaving = scheduler.run(user(scheduler), async {
+        // Other packets precede the DISCONNECT.
+        former.backlog.set_busy(true);
+        yield_now().await;
+        drop(former.session.end(Ended { drop_will: true, expiry: None }));
+    });
     let ((), next) = join(leaving, scheduler.run(Class::Handshake, cluster.admit(0, device))).await;
     drop(busy);
     publish(&next.session, message("state", "online")).await;
@@ -83,7 +87,7 @@ async fn the_queued_publishes_of_a_connection_that_has_ended_precede_those_of_th
     let retained = |payload| Message { retain: true, ..message("state", payload) };
     let former = cluster.admit(0, request("device", 0)).await;
 
-    let busy = crowd(cluster.sessions(0).scheduler()).await;
+    let busy = crowd(cluster.sessions(0).scheduler(), 500).await;
     // The second one waits for the first, and their task then for its turn.
     drop(["first", "second"].map(|payload| former.session.publish(retained(payload), None)));
     yield_now().await;
@@ -94,4 +98,13 @@ async fn the_queued_publishes_of_a_connection_that_has_ended_precede_those_of_th
     drop(busy);
     subscribe(&next.session, filter("state")).await;
     assert_eq!(take(&mut next).await, "third");
+}
+
+#[tokio::test]
+async fn a_connection_that_is_always_busy_is_taken_over() {
+    let cluster = single_node().await;
+    let mut former = cluster.admitted(0, "device").await;
+    former.backlog.set_busy(true);
+    cluster.admitted(0, "device").await;
+    assert!(matches!(former.events.try_recv(), Some(Event::Close(Close::TakenOver))));
 }

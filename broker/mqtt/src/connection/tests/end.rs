@@ -351,3 +351,16 @@ async fn after_a_disconnect_the_close_waits_until_the_end_of_the_session_is_comm
         assert_eq!(client.expect_close().await, waited);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_busy_between_the_turns_that_its_packets_take() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    client.send_all((0..200).map(|_| Packet::Publish(publish(QoS::AtMostOnce, 0)))).await;
+    while bench.fake.calls().len() < 10 {
+        tokio::task::yield_now().await;
+    }
+    assert!(bench.fake.backlog.is_busy());
+    client.expect_silence(SECOND).await;
+    assert!(!bench.fake.backlog.is_busy());
+}
