@@ -14,10 +14,9 @@ use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::attacks::{Attack, Target};
 use super::probe::Probe;
-use super::{RETURNED_AFTER, duration, latency_slack, target};
+use super::{RETURNED_AFTER, duration, latency_slack, resident, target};
 use crate::folder;
 use crate::listeners::Authority;
-use crate::memory::memory;
 
 const ATTACKS: [Attack; 7] = [
     Attack::Silence,
@@ -40,11 +39,6 @@ const MEMORY_SLACK_WHEN_WARM: u64 = 3 << 20;
 const ORDINARY_CONNECTIONS: usize = 12_000;
 /// Time within which the broker closes each of these connections.
 const CLOSED_AFTER: Duration = Duration::from_secs(30);
-
-/// Returns the bytes that a process has allocated. Its code does not count: the kernel loads and drops that as it likes.
-fn resident(pid: u32) -> Result<u64> {
-    memory(pid, "RssAnon:")
-}
 
 /// Connects ordinary clients, one after the other, so that the broker has the buffers that it keeps in ordinary service.
 async fn warm_up(address: &str) -> Result<()> {

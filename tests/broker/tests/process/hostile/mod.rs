@@ -23,7 +23,7 @@ use self::attacks::{Attack, Target};
 use self::probe::Probe;
 use super::folder;
 use super::listeners::{Authority, LISTENERS, tunnel};
-use super::memory::{memory, resident};
+use super::memory::memory;
 
 /// The attacks, with the number of attackers.
 const ATTACKS: [(Attack, usize); 14] = [
@@ -52,9 +52,9 @@ const PAUSE: Duration = Duration::from_millis(10);
 const MEMORY_LIMIT: u64 = 1 << 30;
 /// Time after which the memory must have been returned.
 const RETURNED_AFTER: Duration = Duration::from_mins(1);
-/// Bytes beyond the 10 % that a broker may keep, and that one that has just started does not have yet: 16 MiB of rows for each of
-/// its ten groups, and the caches of the state store (docs/sizing.md).
-const MEMORY_SLACK: u64 = 192 << 20;
+/// Bytes beyond the 10 % that a broker may keep: the caches and records of its allocator, and a part of the cache of the state store. Right
+/// after the attacks it has about twice as much.
+const MEMORY_SLACK: u64 = 32 << 20;
 /// Time beyond the doubled p99. Attackers, the probe and a broker with assertions share two cores here, so a message
 /// waits for the processor several times.
 const LATENCY_SLACK: Duration = Duration::from_millis(250);
@@ -109,11 +109,9 @@ async fn run(attack: Attack, attackers: usize, target: &Arc<Target>, time: Durat
     target.opened.load(Ordering::Relaxed) - before
 }
 
-/// Returns the bytes of the log of broker 0, which it also has in memory until checkpoints cover it.
-async fn log_bytes(local: &Local) -> Result<u64> {
-    let metrics = local.metrics(0).await?;
-    let value = metrics.lines().find_map(|line| line.strip_prefix("mqtt_broker_storage_log_bytes "));
-    Ok(value.context("no size of the log")?.parse()?)
+/// Returns the bytes that a process has allocated. Its code does not count: the kernel loads and drops that as it likes.
+fn resident(pid: u32) -> Result<u64> {
+    memory(pid, "RssAnon:")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -125,7 +123,7 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
     let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
     let mut probe = Probe::start(local.address(0), Options::nobody("probe"))?;
     sleep(CALM).await;
-    let (calm, before, log_before) = (probe.p99().await?, resident(pid)?, log_bytes(&local).await?);
+    let (calm, before) = (probe.p99().await?, resident(pid)?);
     println!("before: p99 {calm:?}, {} MiB", before >> 20);
 
     let mut late = vec![];
@@ -145,18 +143,9 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
     // A long run reports what is left at the end of the time, not the first value within the slack.
     let pause = if time == Duration::from_secs(SECONDS) { Duration::ZERO } else { RETURNED_AFTER };
     sleep(pause).await;
-    let is_returned = async || {
-        let log = log_bytes(&local).await.ok()?.saturating_sub(log_before);
-        let now = resident(pid).ok()?;
-        (now <= before + before / 10 + log + MEMORY_SLACK).then_some((now, log))
-    };
-    let (now, log) = wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(pause), is_returned).await?;
-    println!(
-        "afterwards: {} MiB, {} MiB of them are new in the log; the peak was {} MiB",
-        now >> 20,
-        log >> 20,
-        peak >> 20
-    );
+    let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10 + MEMORY_SLACK);
+    let now = wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(pause), is_returned).await?;
+    println!("afterwards: {} MiB; the peak was {} MiB", now >> 20, peak >> 20);
     assert_eq!(local.pid(0)?, pid, "the broker was restarted");
     local.stop().await
 }
