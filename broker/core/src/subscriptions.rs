@@ -128,6 +128,11 @@ impl QosCounts {
         *count = count.saturating_sub(1);
     }
 
+    /// Returns the number of subscriptions.
+    pub fn total(&self) -> u32 {
+        self.zero + self.one + self.two
+    }
+
     /// Returns the highest QoS of the subscriptions; `None` if there are none.
     pub fn highest(&self) -> Option<QoS> {
         let counts = [(self.two, QoS::ExactlyOnce), (self.one, QoS::AtLeastOnce), (self.zero, QoS::AtMostOnce)];

@@ -4,13 +4,18 @@
 //! dropped although its client reads fast enough. Like the budget of tokio's cooperative scheduling, the hint belongs to the thread.
 //!
 //! Lag is the weaker hint, for messages of any QoS. The task need not yield, but in the [`scheduler`](crate::scheduler) it must not
-//! overtake its receivers.
+//! overtake its receivers. The scheduler also charges it for the work that it defers to other tasks.
 
 use std::cell::Cell;
+use std::time::Duration;
+
+/// Work that a poll may leave to other tasks before it should yield.
+const DEFERRED_MAX: Duration = Duration::from_millis(1);
 
 thread_local! {
     static IS_CROWDED: Cell<bool> = const { Cell::new(false) };
     static HAS_LAG: Cell<bool> = const { Cell::new(false) };
+    static DEFERRED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// Does work that may deliver messages. Returns its result, and whether the task should yield before it delivers more.
@@ -25,11 +30,23 @@ pub(crate) fn report() {
     IS_CROWDED.set(true);
 }
 
-/// Polls a task. Returns its result, and whether it has delivered to a connection that lags.
-pub(crate) fn watch_lag<T>(poll: impl FnOnce() -> T) -> (T, bool) {
+/// Forgets the lag and the deferred work of the former poll on this thread.
+pub(crate) fn begin_poll() {
     HAS_LAG.set(false);
-    let polled = poll();
-    (polled, has_lag())
+    DEFERRED.set(Duration::ZERO);
+}
+
+/// Notes the estimated time of work that the present poll has left to other tasks (docs/adr/0057-broadcasts.md).
+pub fn report_deferred(work: Duration) {
+    DEFERRED.set(deferred().saturating_add(work));
+    if deferred() >= DEFERRED_MAX {
+        report();
+    }
+}
+
+/// Returns the work that the present poll has left to other tasks.
+pub(crate) fn deferred() -> Duration {
+    DEFERRED.get()
 }
 
 /// Returns whether the present poll has delivered to a connection that lags.
@@ -37,7 +54,7 @@ pub(crate) fn has_lag() -> bool {
     HAS_LAG.get()
 }
 
-/// Tells the surrounding [`watch_lag`] that a connection lags. Does nothing outside of one.
+/// Notes that the present poll has delivered to a connection that lags.
 pub(crate) fn report_lag() {
     HAS_LAG.set(true);
 }

@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 
+use crate::channel::outgoing;
 use crate::frame;
 use crate::lease::{Grant, Renewal, Report, Request};
 use crate::membership::{has_replica, voters_of};
@@ -176,7 +177,7 @@ impl Network {
     async fn remote_link(&self, leader: NodeId) -> Option<Link> {
         let mut peer = self.peer(leader).await?;
         let (to, frames) = mpsc::unbounded_channel();
-        let frames = UnboundedReceiverStream::new(frames).map(|(frame, _charge)| frame::encode(&frame));
+        let frames = outgoing(frames).map(|(frame, _charge)| frame::encode(&frame));
         let answers = peer.shard(frames).await.ok()?.into_inner();
         let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::decode(&answer.ok()?).ok());
         Some(Link { to: LinkSender::Remote(to), from: from.boxed() })
@@ -208,7 +209,7 @@ impl PeerDialer for Network {
         Box::pin(async move {
             let mut peer = self.peer(node).await?;
             let (to, frames) = mpsc::unbounded_channel::<Frame>();
-            let from = peer.transient(UnboundedReceiverStream::new(frames)).await.ok()?.into_inner();
+            let from = peer.transient(outgoing(frames)).await.ok()?.into_inner();
             Some(Stream { to, from: from.boxed() })
         })
     }

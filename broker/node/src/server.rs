@@ -10,11 +10,11 @@ use covey_raft::{MAX_MESSAGE, RaftGroups};
 use covey_types::GroupId;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::channel::tell;
+use crate::channel::{outgoing, tell};
 use crate::frame;
+use crate::intake::Intake;
 use crate::lease;
 use crate::membership::Membership;
 use crate::network::Network;
@@ -108,7 +108,7 @@ impl Peer for PeerService {
         // Answered before the first frame is read: the caller sends frames only after the response.
         let serving = serve_shard(self.network.clone(), request.into_inner(), replies);
         self.tasks.spawn("shard link", serving);
-        let answers = UnboundedReceiverStream::new(answers).map(|answer| Ok(frame::encode(&answer)));
+        let answers = outgoing(answers).map(|answer| Ok(frame::encode(&answer)));
         Ok(Response::new(Box::pin(answers)))
     }
 
@@ -133,7 +133,7 @@ impl Peer for PeerService {
                 tell(&out, Err(status));
             }
         });
-        Ok(Response::new(Box::pin(UnboundedReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(outgoing(answers))))
     }
 
     async fn await_route(
@@ -158,7 +158,7 @@ async fn serve_shard(network: Arc<Network>, mut frames: Streaming<Frame>, replie
     let Ok(attach) = frame::decode::<ToShard>(&first) else { return };
     let ToShard::Attach { shard, .. } = &attach else { return };
     let Some(leader) = network.link_to_leader(*shard, replies) else { return };
-    let (mut next, qos0_window) = (Some(attach), window::window());
+    let (mut next, qos0_window, mut intake) = (Some(attach), window::window(), Intake::default());
     while let Some(mut frame) = next.take() {
         if let ToShard::Qos0 { body, topic, publisher, .. } = &mut frame {
             // The stream is not read while the leader lags, and the other node drops what it cannot send.
@@ -169,9 +169,7 @@ async fn serve_shard(network: Arc<Network>, mut frames: Streaming<Frame>, replie
         if !leader.send(frame) {
             return;
         }
-        // Megabytes may have arrived.
-        tokio::task::coop::consume_budget().await;
-        next = frames.next().await.and_then(Result::ok).and_then(|frame| frame::decode(&frame).ok());
+        next = intake.next(&mut frames).await.and_then(Result::ok).and_then(|frame| frame::decode(&frame).ok());
     }
 }
 

@@ -31,7 +31,7 @@ use crate::membership::{FormatLevel, Identity, Membership};
 use crate::network::Network;
 use crate::node::Node;
 use crate::observer::Observer;
-use crate::publish::{Job, RetainedMessages, Router, WillJudge, WillPublisher};
+use crate::publish::{Broadcasts, Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered, WillWait};
 use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
@@ -192,8 +192,9 @@ impl Parts {
         let filters = Filters::new(config.mqtt.max_buffered_bytes);
         let budget = Budget::new(usize::try_from(config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
         let registry = Registry::new(filters.clone(), retained.clone(), observer.clone(), budget.clone());
-        let deliver = registry.clone();
-        let incoming = Incoming::new(filters.clone(), Arc::new(move |message| deliver.deliver_from_peer(&message)));
+        let (sessions, counter) = (registry.clone(), observer.clone());
+        let deliver = Arc::new(move |message| sessions.deliver_from_peer(&message));
+        let incoming = Incoming::new(filters.clone(), deliver, move || counter.dropped_slow());
         let lease = Lease::new();
         let router = Arc::new(Router {
             meta: states.meta.clone(),
@@ -202,6 +203,7 @@ impl Parts {
                 .collect(),
             peers: Peers::new(id, states.meta.clone()),
             sessions: registry.clone(),
+            broadcasts: Broadcasts::default(),
             lease: lease.clone(),
             observer: observer.clone(),
         });
@@ -286,6 +288,8 @@ fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
     node.tasks.spawn_lasting("retained writer", run);
     let sweep = node.tasks.shutdown().clone().run_until_cancelled_owned(node.filters.clone().sweep());
     node.tasks.spawn_lasting("filter sweeper", async move { _ = sweep.await });
+    let (router, replicas) = (node.router.clone(), node.replicas.clone());
+    node.tasks.spawn_lasting("broadcasts", async move { router.broadcasts.count_subscribers(&replicas).await });
 }
 
 /// Starts the task of each shard's leader, which sleeps while another node leads the shard.

@@ -17,6 +17,7 @@ mod claim;
 mod command;
 mod enqueue;
 mod keys;
+mod popular;
 mod quota;
 mod recover;
 mod restore;

@@ -13,6 +13,7 @@ use super::awaiting::Awaited;
 use super::bodies::Bodies;
 use super::command::{End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
 use super::keys::Keys;
+use super::popular::Popular;
 use super::quota::QueueLimits;
 use super::session::{Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
@@ -94,6 +95,8 @@ pub struct ShardState {
     pub(super) tree: Tree<SessionId, Options>,
     /// Subscriptions per filter, counted by QoS: the source of the routes.
     pub(super) filters: BTreeMap<Box<str>, QosCounts>,
+    /// Those of the filters that many sessions have.
+    pub(super) popular: Popular,
     /// Bytes that subscriptions, shares and routes are charged.
     pub(super) subscription_bytes: u64,
     /// Bytes that the members of shares are charged. They count as subscriptions from format level 7 on.
@@ -314,14 +317,18 @@ impl ShardState {
         }
     }
 
-    /// Adds a subscription of a session or a share to those that messages are matched with.
+    /// Adds a subscription of a session or a share to those that messages are matched with, or replaces it.
     pub(super) fn match_filter(&mut self, id: SessionId, filter: &Filter, options: Options) {
-        self.tree.insert(filter, id, options);
+        let former = self.tree.insert(filter, id, options);
         let counts = self.filters.entry(filter.as_str().into()).or_default();
         if counts.highest().is_none() {
             self.subscription_bytes += route_bytes(filter.as_str());
         }
         counts.add(options.qos);
+        match former {
+            Some(former) => counts.remove(former.qos),
+            None => self.popular.update(filter.as_str(), counts.total() - 1, counts.total()),
+        }
         self.effects.push(Effect::Route(filter.as_str().into()));
     }
 
@@ -331,7 +338,9 @@ impl ShardState {
             self.tree.remove(&parsed, &id);
         }
         if let Some(counts) = self.filters.get_mut(filter) {
+            let before = counts.total();
             counts.remove(qos);
+            self.popular.update(filter, before, counts.total());
             if counts.highest().is_none() {
                 self.filters.remove(filter);
                 self.subscription_bytes -= route_bytes(filter);
@@ -367,7 +376,7 @@ impl ShardState {
             session.filter_bytes += wanted.filter.len();
             self.subscription_bytes += subscription_bytes(&wanted.filter);
         }
-        let former = profile.subscriptions.insert(wanted.filter.clone(), wanted.options);
+        profile.subscriptions.insert(wanted.filter.clone(), wanted.options);
         self.dirty.subscriptions.insert((id, wanted.filter.clone()));
         // The session only keeps its membership of a share; retained messages are not sent for one (MQTT 5, 4.8.2).
         let Some(filter) = filter else {
@@ -383,9 +392,6 @@ impl ShardState {
         }
         // This replaces a former subscription in the tree. A removal would join and split the labels of its neighbours, which may be long.
         self.match_filter(id, &filter, wanted.options);
-        if let Some((former, counts)) = former.zip(self.filters.get_mut(&wanted.filter)) {
-            counts.remove(former.qos);
-        }
         Subscribed::Granted { qos: wanted.options.qos, awaits_retained }
     }
 

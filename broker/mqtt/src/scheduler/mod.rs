@@ -163,9 +163,10 @@ impl<F: Future> Future for Scheduled<F> {
         let turn = ready!(this.member.poll_turn(cx.waker()));
         LAST_TURN.set(turn);
         let began = (this.member.class != Class::Link).then(Instant::now);
-        let (polled, has_lag) = crowding::watch_lag(|| this.task.poll(cx));
-        this.member.place = if has_lag { Place::Ahead } else { Place::Outside };
-        if let Some(time) = began.map(|began| began.elapsed()) {
+        crowding::begin_poll();
+        let polled = this.task.poll(cx);
+        this.member.place = if crowding::has_lag() { Place::Ahead } else { Place::Outside };
+        if let Some(time) = began.map(|began| began.elapsed() + crowding::deferred()) {
             this.member.scheduler.0.queue.lock().charge(turn, time);
         }
         polled

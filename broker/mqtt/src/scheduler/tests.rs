@@ -201,3 +201,12 @@ async fn the_cluster_waits_for_few_busy_tasks_on_two_threads() {
     let polls = polls_between_two_of_the_cluster(2).await;
     assert!(polls < 100, "{polls}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn work_that_a_task_leaves_to_others_ends_its_turn_and_counts_in_the_slice() {
+    let scheduler = Scheduler::new(1);
+    let must_yield = |work| {
+        scheduler.run(CROWD, async move { crowding::watch(|| crowding::report_deferred(work)).1 }).now_or_never()
+    };
+    assert_eq!([SLICE / 3, SLICE / 3, SLICE, SHORT].map(must_yield), [Some(false), Some(false), Some(true), None]);
+}

@@ -1,5 +1,6 @@
 //! Publishing: from a message of a client, or a will, to the shards, peers and local sessions that it matches.
 
+mod broadcasts;
 pub(crate) mod message;
 mod pending_ack;
 mod read_index;
@@ -8,6 +9,7 @@ mod retained_queue;
 mod route;
 mod will;
 
+pub(crate) use broadcasts::{Broadcasts, Permit};
 pub(crate) use pending_ack::PendingAck;
 pub(crate) use retained::{Pace, Reading, RetainedMessages};
 pub(crate) use retained_queue::Job;

@@ -7,6 +7,7 @@ use covey_mqtt::session::Published;
 use covey_types::ShardId;
 use tokio::sync::oneshot;
 
+use super::broadcasts::Permit;
 use crate::shard::ShardClient;
 
 /// Result of a message at one receiver. The highest of all receivers decides the answer.
@@ -40,6 +41,8 @@ pub(crate) struct PendingAck {
     known: Receipt,
     /// Set by [`make_refusal_final`](Self::make_refusal_final).
     repeated: Option<Box<Repeated>>,
+    /// Kept until the shards have answered.
+    permit: Permit,
 }
 
 /// A QoS 2 publish of which earlier copies may be on their way, and its shards.
@@ -55,6 +58,11 @@ impl std::fmt::Debug for Repeated {
 }
 
 impl PendingAck {
+    /// Adds the permit under which the message was routed.
+    pub(crate) fn under(self, permit: Permit) -> Self {
+        Self { permit, ..self }
+    }
+
     pub(super) fn note(&mut self, receipt: Receipt) {
         self.known = self.known.max(receipt);
     }
@@ -82,6 +90,7 @@ impl PendingAck {
                 _ => Receipt::Unmatched,
             });
         }
+        drop(self.permit);
         for peer in self.peers {
             highest = highest.max(Receipt::of_transient(peer.await.ok()?));
         }

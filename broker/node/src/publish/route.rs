@@ -16,6 +16,7 @@ use covey_mqtt::budget::Budget;
 use covey_mqtt::session::Message;
 use covey_types::{NodeEpoch, ShardId};
 
+use super::broadcasts::Broadcasts;
 use super::message;
 use super::pending_ack::{PendingAck, Receipt};
 use crate::Observer;
@@ -85,6 +86,8 @@ pub(crate) struct Router {
     pub(crate) peers: Arc<Peers>,
     /// Sessions whose connections are on this node.
     pub(crate) sessions: Arc<Registry>,
+    /// Paces messages for many durable sessions.
+    pub(crate) broadcasts: Broadcasts,
     /// Has to cover the matching.
     pub(crate) lease: Arc<Lease>,
     /// Counts messages that are dropped.
@@ -195,6 +198,9 @@ impl Router {
 
     fn send(&self, receivers: Receivers, message: &Publication, attempt: Attempt, epoch: NodeEpoch) -> PendingAck {
         let mut pending = PendingAck::default();
+        if receivers.shards.iter().any(|(_, qos)| message.qos.min(*qos) == QoS::AtMostOnce) {
+            self.broadcasts.charge_turn(&message.topic);
+        }
         for (id, qos) in receivers.shards {
             let Some(shard) = self.shards.get(id.index()) else { continue };
             if qos.min(message.qos) > QoS::AtMostOnce {

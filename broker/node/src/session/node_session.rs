@@ -52,9 +52,10 @@ impl NodeSession {
         let mut queue = self.queue.lock();
         let at_once = !queue.is_busy() && !message.retain && packet.is_none();
         if at_once
+            && let Some(permit) = self.context.router.broadcasts.try_admit(&message, &self.local.principal)
             && let Ok(pending) = self.context.router.route_at_once(&message, &self.local.client, self.local.epoch)
         {
-            return Begun::Routed(pending);
+            return Begun::Routed(pending.under(permit));
         }
         let (routed, receiver) = oneshot::channel();
         match queue.push(QueuedPublish { message, reservation, routed, subscribed: None }, &self.context.budget) {
@@ -316,10 +317,14 @@ impl Session for NodeSession {
         if let SessionState::Transient(session) = &mut *local.state.lock() {
             session.end_requests();
         }
-        self.queue.lock().retaining.has_disconnected = Some(ended.drop_will);
-        local.taken.notify_waiters();
         // A session that was taken over or closed by the node has been removed already.
-        if !self.context.registry.remove(local) {
+        let is_owner = self.context.registry.remove(local);
+        {
+            let mut queue = self.queue.lock();
+            (queue.retaining.has_disconnected, queue.has_ended_as_owner) = (Some(ended.drop_will), is_owner);
+        }
+        local.taken.notify_waiters();
+        if !is_owner {
             return None;
         }
         let expiry = ended.expiry.map(whole_seconds);

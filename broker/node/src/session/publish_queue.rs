@@ -39,6 +39,8 @@ pub(super) struct PublishQueue {
     subscribed: Option<Subscribing>,
     /// Retained publishes that have left the queue and have no answer.
     pub(super) retaining: Retaining,
+    /// True if the connection has ended while it still held the session.
+    pub(super) has_ended_as_owner: bool,
 }
 
 /// A SUBSCRIBE, and all before it, for which later publishes wait.

@@ -18,7 +18,7 @@ use super::publish_queue::{QueuedPublish, Reservation, Routed};
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
 use crate::membership::FormatLevel;
-use crate::publish::{Attempt, Fill, PendingAck, Unrouted, message};
+use crate::publish::{Attempt, Fill, PendingAck, Permit, Unrouted, message};
 use crate::turn::Turn;
 
 /// Most publishes of a session whose commits overlap.
@@ -32,6 +32,7 @@ struct Committed {
     publish: Result<(Publication, Attempt, Option<RetainingGuard>), Routed>,
     /// Receives the result.
     routed: oneshot::Sender<Routed>,
+    permit: Permit,
 }
 
 /// The publishes that have left the queue and are not routed yet.
@@ -75,15 +76,13 @@ impl NodeSession {
                         () = self.local.events.closed() => {}
                     }
                 }
-                let is_in_turn =
-                    !publish.message.retain || self.until_storable(&publish.message.topic, &mut commits).await?;
-                if !is_in_turn || !self.until_admitted(&publish.message, &mut commits).await? {
+                let Some(permit) = self.until_due(&publish.message, &mut commits).await? else {
                     self.queue.lock().put_back(publish);
                     // Those before it may be stored already, and then subscribers have to get them too.
                     self.route_all(&mut commits).await;
                     return None;
-                }
-                commits.running.push_back(self.commit(publish));
+                };
+                commits.running.push_back(self.commit(publish, permit));
                 if is_alone {
                     self.route_all(&mut commits).await?;
                 }
@@ -96,6 +95,34 @@ impl NodeSession {
                 }
             }
         }
+    }
+
+    /// Waits until a publish may be stored and routed, and returns its permit. It has none if it must stay in the queue. Returns `None` if an
+    /// earlier publish was dropped.
+    async fn until_due(&self, message: &Message, commits: &mut Commits) -> Option<Option<Permit>> {
+        if message.retain && !self.until_storable(&message.topic, commits).await? {
+            return Some(None);
+        }
+        let mut permit = self.context.router.broadcasts.try_admit(message, &self.local.principal);
+        if permit.is_none() {
+            // The publishes before it may hold the permits.
+            self.route_all(commits).await?;
+            permit = self.until_permitted(message).await;
+        }
+        let is_admitted = permit.is_some() && self.until_admitted(message, commits).await?;
+        Some(permit.filter(|_| is_admitted))
+    }
+
+    /// Waits for the permit of a broadcast. When its connection ends it goes at once, before the will and the publishes of the next
+    /// connection. Returns `None` if the node has closed the connection: the client may have published elsewhere since.
+    async fn until_permitted(&self, message: &Message) -> Option<Permit> {
+        tokio::select! {
+            biased;
+            _ = self.until_ended() => {}
+            () = self.local.events.closed() => {}
+            permit = self.context.router.broadcasts.admit(message, &self.local.principal) => return Some(permit),
+        }
+        self.queue.lock().has_ended_as_owner.then(Permit::default)
     }
 
     /// Waits until the receivers have the session's former retained message of the topic.
@@ -176,7 +203,8 @@ impl NodeSession {
             Ok((publication, attempt, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
                 match turn.run(|| self.context.router.route(&publication, attempt, fill, self.local.epoch)).await {
-                    Ok(mut pending) => {
+                    Ok(pending) => {
+                        let mut pending = pending.under(committed.permit);
                         if attempt == Attempt::Repeated {
                             self.guard_against_earlier_copies(&mut pending, publication.once);
                         }
@@ -230,7 +258,7 @@ impl NodeSession {
     }
 
     /// Requests the commit of a retained message, in the order of the calls. The future waits for it and for the reservation.
-    fn commit(&self, publish: QueuedPublish) -> BoxFuture<'static, Option<Committed>> {
+    fn commit(&self, publish: QueuedPublish, permit: Permit) -> BoxFuture<'static, Option<Committed>> {
         let QueuedPublish { message, reservation, routed, .. } = publish;
         let mut publication = message::publication(&message, &self.local.client);
         let (session, is_empty) = (self.clone(), message.payload.is_empty());
@@ -252,7 +280,7 @@ impl NodeSession {
             if publication.retain && is_retried && matches!(attempt, Err(Routed::Refused)) {
                 session.queue.lock().retaining.refused.insert(publication.topic.clone());
             }
-            Some(Committed { publish: attempt.map(|attempt| (publication, attempt, retaining)), routed })
+            Some(Committed { publish: attempt.map(|attempt| (publication, attempt, retaining)), routed, permit })
         })
     }
 

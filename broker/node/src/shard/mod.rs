@@ -12,7 +12,6 @@ mod client;
 mod late_ends;
 mod leader;
 mod link;
-mod shedding;
 mod wire;
 
 pub(super) use client::{DeliverySink, ShardClient, ShardDialer};

@@ -2,12 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_core::shard::Publication;
 use covey_types::{NodeEpoch, NodeId};
 use futures::{Stream, StreamExt as _};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::debug;
@@ -15,12 +17,14 @@ use tracing::debug;
 use super::filters::Filters;
 use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::frame;
-use crate::turn::Turn;
+use crate::intake::Intake;
 use covey_contract::proto::Frame;
 
-/// Bytes of QoS 0 messages after which the sender gets an answer. Its pings wait behind these messages, which have no receipt, so
-/// it would take a slow stream for a silent one.
-const ANSWER_EVERY_BYTES: usize = 128 << 10;
+/// Time after which the sender of QoS 0 messages gets an answer. Its pings wait behind these messages, which have no receipt, so it
+/// would take a slow stream for a silent one.
+const ANSWER_INTERVAL: Duration = Duration::from_millis(100);
+/// Most messages that are delivered before the connections run. All may be for one session, whose queue takes 1,000.
+const MESSAGES_PER_TURN: usize = 128;
 
 /// Delivers a message to the sessions here and returns the number that matched.
 pub(crate) type Deliver = Arc<dyn Fn(Publication) -> u32 + Send + Sync>;
@@ -43,6 +47,8 @@ pub(crate) struct Incoming {
     filters: Arc<Filters>,
     /// Delivers a message to them.
     deliver: Deliver,
+    /// Counts a QoS 0 message that was dropped because they lag.
+    on_dropped: Box<dyn Fn() + Send + Sync>,
     /// Numbers of the senders.
     received: Mutex<Received>,
     /// Streams by sender. Each has its own lock, so that QoS 0 messages of different senders are delivered in parallel.
@@ -60,10 +66,15 @@ impl std::fmt::Debug for Incoming {
 }
 
 impl Incoming {
-    pub(crate) fn new(filters: Arc<Filters>, deliver: Deliver) -> Arc<Self> {
+    pub(crate) fn new(
+        filters: Arc<Filters>,
+        deliver: Deliver,
+        on_dropped: impl Fn() + Send + Sync + 'static,
+    ) -> Arc<Self> {
         Arc::new(Self {
             filters,
             deliver,
+            on_dropped: Box::new(on_dropped),
             received: Mutex::default(),
             streams: Mutex::default(),
             known: watch::channel(HashMap::new()).0,
@@ -129,23 +140,22 @@ impl Incoming {
             streams.accepted
         };
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
-        let (mut unanswered, mut turn) = (0, Turn::default());
-        while let Some(frame) = frames.next().await {
-            // Megabytes may have arrived, and connections must have their turn to send them on.
-            tokio::task::coop::consume_budget().await;
-            let frame = frame?;
-            match frame::decode(&frame)? {
+        let (mut answered, mut intake) = (Instant::now(), Intake::handling(MESSAGES_PER_TURN));
+        while let Some(frame) = intake.next(&mut frames).await {
+            match frame::decode(&frame?)? {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
                     let number = numbered.number;
-                    let matched = turn.run(|| self.receive(node, epoch, *numbered, over)).await?;
+                    let matched = intake.handle(|| self.receive(node, epoch, *numbered, over)).await?;
                     answer(&out, &FromTransient::Receipt { number, matched })?;
                 }
                 ToTransient::Qos0(message) => {
-                    turn.run(|| self.receive_qos0(&streams, stream, message)).await?;
-                    unanswered += frame.data.len();
-                    if unanswered >= ANSWER_EVERY_BYTES {
-                        unanswered = 0;
+                    match intake.handle_qos0(|| self.receive_qos0(&streams, stream, message)).await {
+                        Some(received) => received?,
+                        None => (self.on_dropped)(),
+                    }
+                    if answered.elapsed() >= ANSWER_INTERVAL {
+                        answered = Instant::now();
                         answer(&out, &FromTransient::Synced(0))?;
                     }
                 }

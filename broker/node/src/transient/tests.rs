@@ -179,7 +179,7 @@ async fn slow_stream() -> Arc<Outgoing> {
     });
     let filters = Filters::new(1 << 20);
     filters.reset(NodeEpoch::new(1));
-    tokio::spawn(Incoming::new(filters, Arc::new(|_| 5)).serve(UnboundedReceiverStream::new(frames), out));
+    tokio::spawn(Incoming::new(filters, Arc::new(|_| 5), || ()).serve(UnboundedReceiverStream::new(frames), out));
     let stream = Stream { to, from: UnboundedReceiverStream::new(answers).boxed() };
     let peer = Outgoing::new(NodeId::new(1), NodeId::new(2), Arc::default());
     let (running, dialer) = (peer.clone(), Arc::new(Dialer(Mutex::new(Some(stream)))));
@@ -220,7 +220,7 @@ async fn a_large_message_does_not_keep_a_silent_stream_open() {
 #[tokio::test]
 async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_next_one() {
     let (node, epoch) = (NodeId::new(2), NodeEpoch::new(1));
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(|_| 5));
+    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(|_| 5), || ());
     let open = || {
         let ((requests, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let send = move |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
@@ -248,7 +248,7 @@ async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_n
 async fn a_qos_0_message_of_a_former_stream_does_not_follow_one_of_the_next_stream() {
     let (delivered, mut topics) = mpsc::unbounded_channel();
     let deliver = move |publication: Publication| u32::from(delivered.send(publication.topic.into_string()).is_ok());
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(deliver));
+    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(deliver), || ());
     let open = || {
         let ((requests, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let send = move |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
@@ -278,7 +278,7 @@ async fn a_stream_lets_other_tasks_run_after_a_message_with_many_receivers() {
     let send = |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
     send(ToTransient::Hello { node: NodeId::new(2), epoch: NodeEpoch::new(1) });
     (1..=20).for_each(|number| send(ToTransient::Message(Box::new(Numbered { number, message: job() }))));
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(fan_out));
+    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(fan_out), || ());
     let mut serving = incoming.serve(UnboundedReceiverStream::new(frames), out).boxed();
     while count.is_empty() {
         assert!((&mut serving).now_or_never().is_none());
@@ -312,7 +312,9 @@ async fn filters_that_take_long_to_cross_a_slow_stream_arrive_and_their_node_is_
         filters.insert(&format!("{number}/{}", "x".repeat(50_000)).parse().unwrap(), ConnectionId::new(1), options);
     }
     let ((to, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-    tokio::spawn(Incoming::new(filters, Arc::new(|_| 0)).serve(UnboundedReceiverStream::new(frames).map(Ok), out));
+    tokio::spawn(
+        Incoming::new(filters, Arc::new(|_| 0), || ()).serve(UnboundedReceiverStream::new(frames).map(Ok), out),
+    );
     // 1 MB/s, so they take 6 s. The stream cannot be reopened.
     let (arrived, from) = mpsc::unbounded_channel();
     tokio::spawn(UnboundedReceiverStream::new(answers).map(Result::unwrap).for_each(move |frame: Frame| {
@@ -340,4 +342,25 @@ async fn the_filters_of_a_node_count_as_known_also_if_its_answer_takes_seconds()
     let first = requests.find_map(|request| if let ToTransient::Sync(id @ 1..) = request { Some(id) } else { None });
     pair.answer(&FromTransient::Synced(first.unwrap())).await;
     assert!(synced.is_finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_sessions_lag_behind_small_qos_0_messages_is_heard_and_answers_a_ping() {
+    let ((requests, frames), (out, mut answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+    let send = |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
+    send(ToTransient::Hello { node: NodeId::new(2), epoch: NodeEpoch::new(1) });
+    (0..10_000).for_each(|_| send(ToTransient::Qos0(job())));
+    send(ToTransient::Sync(7));
+    let (dropped, count) = mpsc::unbounded_channel();
+    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(|_| 1), move || dropped.send(()).unwrap());
+    let mut serving = incoming.serve(UnboundedReceiverStream::new(frames), out).boxed();
+    for _ in 0..15 {
+        assert!((&mut serving).now_or_never().is_none());
+        let last = std::iter::from_fn(|| answers.try_recv().ok()).last().expect("a turn without an answer");
+        if matches!(frame::decode(&last.unwrap()), Ok(FromTransient::Synced(7))) {
+            return assert!(count.len() > 8000);
+        }
+        tokio::time::advance(Duration::from_millis(100)).await;
+    }
+    panic!("the ping has waited for 1.5 s");
 }

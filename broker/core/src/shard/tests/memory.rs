@@ -281,3 +281,25 @@ fn a_queue_that_is_not_drained_leaves_the_cache_to_new_messages() {
     let cached: Vec<u64> = (1..=20).filter(|body| shard.state.cached_body(*body).is_some()).collect();
     assert_eq!(cached, (6..=20).collect::<Vec<_>>());
 }
+
+#[test]
+fn popular_filters_follow_the_subscriptions_and_fit_into_their_bytes() {
+    let (mut shard, long) = (Shard::default(), "x".repeat(500));
+    let mut owners = Vec::new();
+    for number in 0..10 {
+        let client = number.to_string();
+        let owner = shard.claim(&client, 60, number + 1).owner;
+        for (filter, _) in [(&*long, 10), ("a", 9), ("b", 8), ("c", 7)].into_iter().filter(|(_, count)| number < *count)
+        {
+            shard.subscribe(&client, owner, filter, QoS::AtLeastOnce);
+            shard.subscribe(&client, owner, filter, QoS::AtMostOnce);
+        }
+        owners.push(owner);
+    }
+    for state in [&shard.state, &ShardState::restore(shard.rows.clone()).unwrap()] {
+        assert_eq!(state.popular_filters(1000), [(long.as_str().into(), 10), ("a".into(), 9), ("b".into(), 8)]);
+        assert_eq!(state.popular_filters(500), [("a".into(), 9), ("b".into(), 8)]);
+    }
+    shard.apply(Operation::End(End { client: "0".into(), owner: owners[0], expiry: Some(0), drop_will: true }));
+    assert_eq!(shard.state.popular_filters(500), [("a".into(), 8)]);
+}

@@ -1,27 +1,21 @@
 //! The task of a shard's client: finds the leader, resends what has no outcome, and handles the leader's frames.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use covey_core::shard::{Operation, Outcome};
 use covey_types::NodeEpoch;
-use futures::{StreamExt as _, poll};
-use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
 
 use super::{DeliverySink, ShardClient, ShardDialer, State};
 use crate::channel::reply;
+use crate::intake::Intake;
 use crate::shard::late_ends::LateEnds;
 use crate::shard::link::{Link, LinkSender};
-use crate::shard::shedding::Shedding;
 use crate::shard::wire::{FromShard, SharedDelivery, ToShard};
-use crate::turn::Turn;
 
 /// Timeout of a connection attempt to the leader, and interval of the check for a stalled link.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,11 +24,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A shard whose leader has not been found for this long counts as unreachable. After the death of a leader the next one is found within a second.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
-/// Time for which QoS 0 messages may hold the link up while their receivers run, since it was last empty.
-const QOS0_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Most frames of the leader that are handled before other tasks have their turn. A leader makes thousands in one of its turns, and
-/// answers wait behind them.
-const FRAMES_PER_TURN: usize = 4096;
 
 /// A search for the shard's leader.
 #[derive(Debug)]
@@ -95,53 +84,41 @@ impl ShardClient {
         self.log_long_search();
         self.state.lock().drop_abandoned_calls();
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial(self.shard, attempt)).await;
-        let Some(Link { to, mut from }) = connecting.ok().flatten() else { return };
+        let Some(link) = connecting.ok().flatten() else { return };
         // The sessions follow one by one: together they could exceed the limit of a frame.
         let attach = ToShard::Attach { shard: self.shard, node: self.node, epoch, sessions: Vec::new() };
-        if !to.send(attach) {
+        if !link.to.send(attach) {
             return;
         }
         self.state.lock().waiting = None;
-        let (mut tick, mut stale) = (tokio::time::interval(CONNECT_TIMEOUT), pin!(stale.cancelled()));
-        let (mut turn, mut shedding) = (Turn::default(), Shedding::after(QOS0_DELAY_MAX));
-        loop {
-            let arrival = poll_fn(|cx| {
-                let polled = from.poll_next_unpin(cx);
-                if polled.is_pending() {
-                    shedding.reset();
-                }
-                polled
-            });
-            let mut next = tokio::select! {
-                () = &mut stale => return,
-                frame = arrival => frame,
-                _ = tick.tick() => {
-                    self.log_long_search();
-                    if self.is_stuck() {
-                        warn!(shard = self.shard.get(), "no answer from the shard's leader; reopening the link");
-                        return;
-                    }
-                    continue;
-                }
-            };
-            for handled in 1.. {
-                let Some(frame) = next else { return };
-                let is_qos0 = matches!(frame, FromShard::Qos0 { .. });
-                let yields_at = (is_qos0 && turn.is_over()).then(Instant::now);
-                if is_qos0 && shedding.is_on() {
+        tokio::select! {
+            biased;
+            () = stale.cancelled() => {}
+            () = self.until_stuck() => warn!(shard = self.shard.get(), "no answer from the shard's leader; reopening the link"),
+            () = self.receive(link, epoch, sink) => {}
+        }
+    }
+
+    /// Handles the frames of the leader until the link ends or must be reopened.
+    async fn receive(&self, Link { to, mut from }: Link, epoch: NodeEpoch, sink: &impl DeliverySink) {
+        let mut intake = Intake::default();
+        while let Some(frame) = intake.next(&mut from).await {
+            let is_qos0 = matches!(frame, FromShard::Qos0 { .. });
+            let work = || self.on_frame(frame, epoch, &to, sink);
+            if is_qos0 {
+                if intake.handle_qos0(work).await.is_none() {
                     sink.on_overrun();
-                } else if !turn.run(|| self.on_frame(frame, epoch, &to, sink)).await {
-                    return;
-                } else if let Some(began) = yields_at {
-                    shedding.note(began.elapsed());
                 }
-                if handled == FRAMES_PER_TURN {
-                    tokio::task::yield_now().await;
-                    break;
-                }
-                let Poll::Ready(frame) = poll!(unconstrained(from.next())) else { break };
-                next = frame;
+            } else if !intake.handle(work).await {
+                return;
             }
+        }
+    }
+
+    async fn until_stuck(&self) {
+        while !self.is_stuck() {
+            tokio::time::sleep(CONNECT_TIMEOUT).await;
+            self.log_long_search();
         }
     }
 

@@ -51,9 +51,9 @@ use turn::Input;
 use wills::Wills;
 
 use super::link::{Inbound, LinkId};
-use super::shedding::FrameDelay;
 use super::wire::{FromShard, ToShard};
 use crate::membership::FormatLevel;
+use crate::shedding::FrameDelay;
 use crate::state::{MetaReplica, ShardReplica};
 use crate::turn::Turn;
 use crate::window::window;

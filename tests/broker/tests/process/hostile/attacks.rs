@@ -6,11 +6,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use covey_codec::packet::{
-    Connect, Publish, PublishProperties, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
+    Ack, Connect, Publish, PublishProperties, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
 };
-use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, encode};
+use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, encode};
 use covey_tests::Result;
 use covey_tests::client::{Client, Options};
+use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
@@ -97,26 +98,32 @@ impl Attack {
     }
 }
 
-/// Connections that all publish small messages at QoS 0, as fast as the broker takes them.
+/// Connections that all publish small messages, as fast as the broker takes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Crowd {
-    /// The messages have no subscriber.
+    /// The messages have QoS 0 and no subscriber.
     Publishers,
     /// All members subscribe to them, with transient sessions.
     Transient,
     /// The same with durable sessions.
     Durable,
+    /// The same at QoS 1.
+    Acknowledging,
 }
 
 impl Crowd {
     /// Connects a member, and returns its attack. That ends with its connection.
     pub(super) async fn connect(self, target: &Target, member: usize) -> Result<impl Future<Output = ()> + use<>> {
-        let mut stream = target.session(V5, member, self == Self::Durable).await?;
+        let mut stream = target.session(V5, member, matches!(self, Self::Durable | Self::Acknowledging)).await?;
+        let qos = if self == Self::Acknowledging { QoS::AtLeastOnce } else { QoS::AtMostOnce };
         if self != Self::Publishers {
-            exchange(&mut stream, &subscribe(1, std::iter::once(FLOODED.to_owned()), QoS::AtMostOnce)?, 6).await?;
+            exchange(&mut stream, &subscribe(1, std::iter::once(FLOODED.to_owned()), qos)?, 6).await?;
+        }
+        if self == Self::Acknowledging {
+            return Ok(acknowledged_flood(stream).map(drop).left_future());
         }
         let (deliveries, publishes) = stream.into_split();
-        flooding(publishes, deliveries)
+        Ok(flooding(publishes, deliveries)?.right_future())
     }
 }
 
@@ -286,6 +293,29 @@ fn flooding<W: AsyncWrite + Unpin, R: AsyncRead + Unpin>(
             _ = tokio::io::copy(&mut subscriber, &mut nowhere) => {}
         }
     })
+}
+
+/// Keeps 20 publishes of QoS 1 unacknowledged, and acknowledges all deliveries.
+async fn acknowledged_flood(mut stream: TcpStream) -> Result<()> {
+    let numbered = |number| publish(FLOODED, QoS::AtLeastOnce, number, 20, false, V5);
+    let (mut input, mut output) = (BytesMut::with_capacity(8 << 10), BytesMut::new());
+    for number in 1..=20 {
+        output.extend_from_slice(&numbered(number)?);
+    }
+    let mut decoder = Decoder::client(V5, 1024);
+    loop {
+        stream.write_all_buf(&mut output).await?;
+        anyhow::ensure!(stream.read_buf(&mut input).await? > 0, "closed");
+        while let Some(packet) = decoder.decode(&mut input)? {
+            match packet {
+                Packet::PubAck(ack) => output.extend_from_slice(&numbered(ack.packet_id.get())?),
+                Packet::Publish(Publish { packet_id: Some(id), .. }) => {
+                    encode(&Packet::PubAck(Ack::success(id)), V5, &mut output)?;
+                }
+                _ => {}
+            }
+        }
+    }
 }
 
 /// Publishes 20 MB or more to a subscriber that neither reads nor acknowledges.

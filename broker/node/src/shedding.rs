@@ -14,35 +14,40 @@ const DELAYS_MIN: u32 = 8;
 
 /// Adds up the delays of a queue of frames.
 #[derive(Debug)]
-pub(super) struct Shedding {
+pub(crate) struct Shedding {
     delay: Duration,
     /// Delay from which on QoS 0 messages are dropped.
     limit: Duration,
 }
 
 impl Shedding {
-    pub(super) fn after(limit: Duration) -> Self {
+    pub(crate) fn after(limit: Duration) -> Self {
         Self { delay: Duration::ZERO, limit }
     }
 
     /// Returns whether QoS 0 messages must be dropped.
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.delay >= self.limit
     }
 
-    pub(super) fn note(&mut self, delay: Duration) {
+    pub(crate) fn note(&mut self, delay: Duration) {
         self.delay += delay.min(self.limit / DELAYS_MIN);
     }
 
+    /// Notes a delay that other frames have caused. Dropping QoS 0 messages does not empty a queue that is full of those.
+    pub(crate) fn discount(&mut self, delay: Duration) {
+        self.delay = self.delay.saturating_sub(delay);
+    }
+
     /// Notes that the delayed frames have left the queue.
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.delay = Duration::ZERO;
     }
 }
 
 /// Measures the wait of one frame at a time in the queue of a leader. That queue may be short and yet never empty.
 #[derive(Debug)]
-pub(super) struct FrameDelay {
+pub(crate) struct FrameDelay {
     shedding: Shedding,
     /// Frames up to and including the measured one.
     ahead: usize,
@@ -50,22 +55,22 @@ pub(super) struct FrameDelay {
 }
 
 impl FrameDelay {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { shedding: Shedding::after(LEADER_DELAY_MAX), ahead: 0, last_turn: Instant::now() }
     }
 
     /// Returns whether QoS 0 messages must be dropped.
-    pub(super) fn is_too_long(&self) -> bool {
+    pub(crate) fn is_too_long(&self) -> bool {
         self.shedding.is_on() && self.ahead > 0
     }
 
     /// Notes that the leader has taken a frame.
-    pub(super) fn note_taken(&mut self) {
+    pub(crate) fn note_taken(&mut self) {
         self.ahead = self.ahead.saturating_sub(1);
     }
 
     /// Notes a turn of the leader, after which this many frames wait.
-    pub(super) fn note_turn(&mut self, waiting: usize, began: Instant) {
+    pub(crate) fn note_turn(&mut self, waiting: usize, began: Instant) {
         self.shedding.note(began - std::mem::replace(&mut self.last_turn, began));
         if self.ahead == 0 {
             self.shedding.reset();
