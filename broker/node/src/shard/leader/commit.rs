@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use covey_core::shard::{Effect, Outcome, Subscribed};
 use covey_types::OwnerEpoch;
+use tracing::info;
 
 use super::batch::{Completed, Waiter};
 use super::routes::{Step, Waiting};
@@ -15,7 +16,11 @@ impl Leader {
     /// Answers the operations of an entry. Returns `false` if the entry was not committed, or if
     /// that is unknown.
     pub(super) fn on_completed(&self, term: &mut Term, completed: Completed) -> bool {
-        let Some(outcomes) = completed else { return false };
+        let Some(outcomes) = completed else {
+            let (shard, term) = (self.shard.get(), term.number);
+            info!(shard, term, "an entry failed: no majority answered in time, or the leader changed; nodes resend");
+            return false;
+        };
         for (waiter, outcome) in outcomes {
             match waiter {
                 Waiter::None => {}
@@ -71,6 +76,7 @@ impl Leader {
     /// Handles a step of the routes. Returns `false` if meta knows a later leader.
     pub(super) fn on_step(&self, term: &mut Term, step: Step) -> bool {
         if matches!(step, Step::Refused) {
+            info!(shard = self.shard.get(), term = term.number, "meta knows a later leader of the shard; nodes resend");
             return false;
         }
         let fenced = matches!(step, Step::Fenced);

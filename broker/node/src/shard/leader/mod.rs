@@ -30,7 +30,7 @@ use covey_raft::{Leadership, Pipeline, RaftGroups};
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::info;
 
 pub(crate) use context::LeaderContext;
 pub(crate) use loads::StoredBodies;
@@ -230,7 +230,6 @@ impl Leader {
             };
             self.gather_frames(&input).await;
             if !turn.run(|| self.take_turn(current, input)).await {
-                debug!(shard = self.shard.get(), "term ended; the links are closed");
                 former = self.end(&mut term);
                 tokio::select! {
                     () = self.shutdown.cancelled() => return,
