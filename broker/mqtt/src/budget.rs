@@ -245,6 +245,13 @@ impl Backlog {
         fits.then(|| self.take(bytes, false))
     }
 
+    /// Returns whether a queue may hold more than its own bound (docs/adr/0058-bursts.md). One connection may have an eighth of the
+    /// budget, and bursts leave half of it to others.
+    pub fn has_room_for_burst(&self) -> bool {
+        let node = self.node();
+        self.bytes() <= node.0.limit / 8 && node.used() <= node.0.limit / 2
+    }
+
     /// Takes room for a QoS 0 message. Without room it is dropped.
     pub fn admit_qos0(&self, bytes: usize) -> Option<Room> {
         let waiting = self.0.qos0_bytes.load(Relaxed);
@@ -350,5 +357,17 @@ mod tests {
         assert!(relieved.as_mut().now_or_never().is_none());
         drop(first);
         assert!(relieved.now_or_never().is_some());
+    }
+
+    #[test]
+    fn a_burst_has_an_eighth_of_the_budget_and_all_together_have_half() {
+        let node = Budget::new(4000);
+        let [first, second] = [(); 2].map(|()| Backlog::new(node.clone()));
+        let _eighth = first.admit(500);
+        assert!(first.has_room_for_burst());
+        let _more = first.admit(1);
+        assert!(!first.has_room_for_burst() && second.has_room_for_burst());
+        let _others = node.charge(1500);
+        assert!(!second.has_room_for_burst());
     }
 }

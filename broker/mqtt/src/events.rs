@@ -85,10 +85,15 @@ impl Sender {
         self.0.closed.notify_waiters();
     }
 
+    /// Returns whether no further event is taken.
+    pub fn is_closed(&self) -> bool {
+        self.0.state.lock().is_closed
+    }
+
     /// Waits until [`close`](Self::close) is called or the receiver is dropped.
     pub async fn closed(&self) {
         let closed = self.0.closed.notified();
-        if !self.0.state.lock().is_closed {
+        if !self.is_closed() {
             closed.await;
         }
     }

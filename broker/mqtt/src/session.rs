@@ -222,8 +222,11 @@ pub trait Session: Send + Sync + 'static {
     ) -> impl Future<Output = Published> + Send + 'static;
 
     /// Starts a publish of QoS 0 as [`publish`](Self::publish) does, without the cost of an answer.
-    fn publish_unanswered(&self, message: Message) {
+    ///
+    /// Returns a pause if many such messages wait. The connection reads nothing until it ends, or further ones would be dropped.
+    fn publish_unanswered(&self, message: Message) -> Option<BoxFuture<'static, ()>> {
         drop(self.publish(message, None));
+        None
     }
 
     /// Handles PUBREL from the client, which frees the packet id. Resolves to `false` if the id was not in use (0x92).

@@ -488,7 +488,7 @@ alerts:
     its queued messages are lost, although their publishers have an acknowledgement. A durable session keeps its messages.
   steps:
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'connection closed' | grep -e queue_full -e memory_limit; address and id of each client
-  - queue_full means that 1,000 messages or 1 MiB waited for a transient session, or that a client has left a message unacknowledged until its packet id was needed again
+  - queue_full means that more than 1,000 messages or 1 MiB waited for a transient session, and its client stopped acknowledging, stayed behind for 10 minutes, or needed more room than the memory limit of the broker gives a burst; it can also mean that a client has left a message unacknowledged until its packet id was needed again
   - memory_limit means that all connections of the broker together hold too much; see mqtt_broker_buffered_bytes, and raise the memory limit of the brokers
   - give a client that must not miss messages a durable session (Session Expiry above 0, or Clean Session 0), and find out what it waits for
   avoid: Do not restart brokers; that ends all their transient sessions.

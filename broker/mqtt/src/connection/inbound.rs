@@ -79,7 +79,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             return Ok(());
         }
         let Some(id) = packet_id else {
-            self.session.publish_unanswered(message);
+            if let Some(pause) = self.session.publish_unanswered(message) {
+                self.replies.push(Order::Pause, 0, pause.map(|()| Reply::Resume));
+            }
             return Ok(());
         };
         let reply = acknowledgement(qos);

@@ -19,8 +19,8 @@ use crate::session::{Close, REQUESTED_FILTER_BYTES, Sessions};
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Looks in a row at which a connection may be behind while the budget is exceeded.
 const PATIENCE: u8 = 2;
-/// Times in the life of a connection that its [`PATIENCE`] begins again, because its client has read [`ALLOWANCE`] meanwhile: 9 s in
-/// all. A durable session gets the same messages at its next connection, so one that is closed before it acknowledges never drains. It
+/// Times in the life of a connection that its [`PATIENCE`] begins again, because its client has read or uploaded [`ALLOWANCE`] meanwhile:
+/// 9 s in all. A durable session gets the same messages at its next connection, so one that is closed before it acknowledges never drains. It
 /// ends before [`PACKET_PATIENCE`], so that slow readers leave before publishers that wait for their room.
 const GRACE: u8 = 5;
 /// Looks in a row at which a large packet may wait for its room. The beginnings of many such packets can fill the budget, and
@@ -43,8 +43,8 @@ pub(super) struct Memory {
     looks_without_room: u8,
     /// Part of [`GRACE`] that is left.
     grace: u8,
-    /// Bytes that the client has read since the first of `looks_behind`.
-    sent: u32,
+    /// Bytes that the client has read, or has sent of a large packet, since the first of `looks_behind`.
+    progress: u32,
 }
 
 impl Memory {
@@ -58,21 +58,21 @@ impl Memory {
             looks_behind: 0,
             looks_without_room: 0,
             grace: GRACE,
-            sent: 0,
+            progress: 0,
         }
     }
 
-    pub(super) fn note_sent(&mut self, bytes: usize) {
-        self.sent = self.sent.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+    pub(super) fn note_progress(&mut self, bytes: usize) {
+        self.progress = self.progress.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
-    /// Lets the patience begin again if it is over and the client reads.
+    /// Lets the patience begin again if it is over and the client makes progress.
     fn grant_grace(&mut self) {
-        if self.looks_behind > PATIENCE && self.sent as usize >= ALLOWANCE && self.grace > 0 {
+        if self.looks_behind > PATIENCE && self.progress as usize >= ALLOWANCE && self.grace > 0 {
             (self.looks_behind, self.grace) = (0, self.grace - 1);
         } else if self.looks_behind == 1 {
             // The socket has taken some bytes whether or not the client reads.
-            self.sent = 0;
+            self.progress = 0;
         }
     }
 
@@ -85,6 +85,14 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Returns whether the client is not read until the node holds less. A packet that has its room is read to its end.
     pub(super) fn waits_for_memory(&self) -> bool {
         self.memory.backlog.node().is_exceeded() && self.depends_on_memory()
+    }
+
+    /// Counts bytes from the client. Those of a large packet are progress: its room is free when it is complete.
+    pub(super) fn note_received(&mut self, bytes: usize) {
+        self.context.observer.bytes_received(bytes);
+        if self.input.reserved() > 0 {
+            self.memory.note_progress(bytes);
+        }
     }
 
     /// Returns whether the client is read only while the node is within its budget.

@@ -131,7 +131,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             Reply::NoRoom => {
                 return Err(Ending::told(Closed::PublishRefused, ReasonCode::QuotaExceeded, "no room for a publish"));
             }
-            Reply::Revoked => return Ok(()),
+            Reply::Revoked | Reply::Resume => return Ok(()),
         };
         self.push(&packet)
     }

@@ -37,6 +37,8 @@ pub(super) enum Reply {
     NoRoom,
     /// Subscriptions that the rules no longer allow were removed; nothing is sent.
     Revoked,
+    /// A pause has ended; nothing is sent.
+    Resume,
 }
 
 /// Queue whose order a reply has to keep.
@@ -48,6 +50,8 @@ pub(super) enum Order {
     Exchange,
     /// SUBACK and UNSUBACK.
     Subscription,
+    /// The end of a pause for QoS 0 messages, which waits for no other reply.
+    Pause,
 }
 
 /// Size of one or more queues.
@@ -77,6 +81,7 @@ pub(super) struct Replies {
     publishes: Option<Box<Queue>>,
     exchanges: Option<Box<Queue>>,
     subscriptions: Option<Box<Queue>>,
+    pauses: Option<Box<Queue>>,
 }
 
 impl Replies {
@@ -87,6 +92,7 @@ impl Replies {
             Order::Publish => &mut self.publishes,
             Order::Exchange => &mut self.exchanges,
             Order::Subscription => &mut self.subscriptions,
+            Order::Pause => &mut self.pauses,
         };
         let queue = queue.get_or_insert_default();
         queue.bytes += bytes;
@@ -109,6 +115,11 @@ impl Replies {
         waiting([&self.exchanges, &self.subscriptions])
     }
 
+    /// Returns whether the session has asked for a pause that has not ended.
+    pub(super) fn has_pause(&self) -> bool {
+        waiting([&self.pauses]).count > 0
+    }
+
     /// Returns the bytes of all packets that wait for their reply.
     pub(super) fn bytes(&self) -> usize {
         waiting([&self.publishes, &self.exchanges, &self.subscriptions]).bytes
@@ -120,7 +131,8 @@ impl Replies {
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Reply> {
-        for queue in [&mut self.publishes, &mut self.exchanges, &mut self.subscriptions].into_iter().flatten() {
+        let Self { publishes, exchanges, subscriptions, pauses } = self;
+        for queue in [publishes, exchanges, subscriptions, pauses].into_iter().flatten() {
             let next = queue
                 .ready
                 .pop_front()

@@ -1,10 +1,9 @@
-//! Deliveries of one connection that its client has not acknowledged.
+//! Deliveries of a durable session that its client has not acknowledged.
 //!
-//! Durable: the queue is with the shard's leader. The packet id follows from the sequence number, so every leader
-//! sends a message under the same id. Transient: the queue is here. Both use packet ids up to 49,151; higher ones are
-//! for shared subscriptions.
+//! The queue is with the shard's leader. The packet id follows from the sequence number, so every leader sends a message under
+//! the same id. Packet ids above 49,151 are for shared subscriptions.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use covey_codec::{PacketId, QoS};
 use covey_mqtt::session::{Close, Delivery, Event};
@@ -15,17 +14,9 @@ use crate::shard::Item;
 
 /// Highest packet id of deliveries.
 pub(crate) const PACKET_IDS: u64 = 49_151;
-/// Most unacknowledged deliveries of a transient session, as for a durable one.
-const MAX_WINDOW: u16 = 128;
-/// Most messages in the queue of a transient session.
-const QUEUE_MESSAGES: usize = 1000;
-/// Most bytes in the queue of a transient session; an empty queue takes one message of any size.
-const QUEUE_BYTES: usize = 1 << 20;
-/// Bytes of unacknowledged deliveries of a transient session above which no further one is sent, as for a durable one.
-const WINDOW_BYTES: usize = 1 << 20;
 
 /// Returns the packet id of a number that counts deliveries: 1 + `number` mod [`PACKET_IDS`].
-pub(super) fn packet_of(number: u64) -> Option<PacketId> {
+pub(crate) fn packet_of(number: u64) -> Option<PacketId> {
     u16::try_from(1 + number % PACKET_IDS).ok().and_then(PacketId::new)
 }
 
@@ -107,101 +98,6 @@ pub(super) fn delivery(packet: PacketId, item: &Item) -> Option<Event> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Full;
 
-/// Queue and unacknowledged deliveries of a transient session.
-#[derive(Debug)]
-pub(crate) struct Queue {
-    /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`].
-    window: u16,
-    /// Messages that were not sent yet, oldest first. Boxed, since the queue keeps its capacity.
-    waiting: VecDeque<Box<Delivery>>,
-    /// Bytes of the messages in `waiting`.
-    bytes: usize,
-    /// Bytes of each unacknowledged delivery.
-    unacknowledged: BTreeMap<PacketId, usize>,
-    /// Their sum.
-    unacknowledged_bytes: usize,
-    /// The last packet id, from which the next one is derived.
-    last: u16,
-}
-
-impl Queue {
-    /// Returns an empty queue for a client with this Receive Maximum.
-    pub(crate) fn new(window: u16) -> Self {
-        Self {
-            window: window.clamp(1, MAX_WINDOW),
-            waiting: VecDeque::new(),
-            bytes: 0,
-            unacknowledged: BTreeMap::new(),
-            unacknowledged_bytes: 0,
-            last: 1,
-        }
-    }
-
-    /// Queues a QoS 1 or 2 message; its packet id is assigned when it is sent.
-    ///
-    /// # Errors
-    /// Returns [`Full`] if the message does not fit.
-    pub(crate) fn push(&mut self, delivery: Box<Delivery>) -> Result<(), Full> {
-        let size = message::delivery_size(&delivery);
-        if self.waiting.len() >= QUEUE_MESSAGES || (self.bytes + size > QUEUE_BYTES && !self.waiting.is_empty()) {
-            return Err(Full);
-        }
-        self.bytes += size;
-        self.waiting.push_back(delivery);
-        Ok(())
-    }
-
-    /// Takes the deliveries that the window allows now, with packet ids.
-    pub(crate) fn pump(&mut self) -> Vec<Event> {
-        let mut events = Vec::new();
-        while self.may_send() {
-            let Some(mut delivery) = self.waiting.pop_front() else { break };
-            let size = message::delivery_size(&delivery);
-            self.bytes -= size;
-            delivery.packet_id = self.free_packet();
-            if let Some(packet) = delivery.packet_id {
-                self.unacknowledged.insert(packet, size);
-                self.unacknowledged_bytes += size;
-            }
-            events.push(Event::Deliver(delivery));
-        }
-        events
-    }
-
-    /// Returns the next packet id that is not in use.
-    fn free_packet(&mut self) -> Option<PacketId> {
-        loop {
-            let packet = packet_of(self.last.into())?;
-            self.last = packet.get();
-            if !self.unacknowledged.contains_key(&packet) {
-                return Some(packet);
-            }
-        }
-    }
-
-    /// Returns whether a message that is pushed now is sent at once.
-    pub(crate) fn has_room(&self) -> bool {
-        self.waiting.is_empty() && self.may_send()
-    }
-
-    /// Returns whether the client may get another message now.
-    fn may_send(&self) -> bool {
-        self.unacknowledged.len() < usize::from(self.window) && self.unacknowledged_bytes < WINDOW_BYTES
-    }
-
-    /// Ends a delivery. Returns `false` for an unknown packet id.
-    pub(crate) fn acknowledge(&mut self, packet: PacketId) -> bool {
-        let size = self.unacknowledged.remove(&packet);
-        self.unacknowledged_bytes -= size.unwrap_or_default();
-        size.is_some()
-    }
-
-    /// Returns whether a delivery with this packet id is unacknowledged.
-    pub(crate) fn is_unacknowledged(&self, packet: PacketId) -> bool {
-        self.unacknowledged.contains_key(&packet)
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use bytes::Bytes;
@@ -218,10 +114,6 @@ pub(super) mod tests {
             retain: false,
             properties: PublishProperties::default(),
         }
-    }
-
-    fn waiting() -> Delivery {
-        Delivery::new(message(), vec![])
     }
 
     pub(in crate::session) fn item(sequence: u64) -> Item {
@@ -289,54 +181,5 @@ pub(super) mod tests {
         let first = packet_of(0);
         assert!((1..PACKET_IDS).all(|number| packet_of(number) != first));
         assert_eq!(packet_of(PACKET_IDS), first);
-    }
-
-    #[test]
-    fn a_transient_queue_is_bounded_and_keeps_to_the_window() {
-        let mut transient = Queue::new(2);
-        for _ in 0..QUEUE_MESSAGES {
-            transient.push(waiting().into()).unwrap();
-        }
-        assert_eq!(transient.push(waiting().into()), Err(Full));
-        let sent = transient.pump();
-        assert_eq!(sent.len(), 2);
-        assert!(transient.pump().is_empty());
-        assert!(transient.acknowledge(packet_of(1).unwrap()));
-        assert_eq!(transient.pump().len(), 1);
-    }
-
-    #[test]
-    fn a_transient_queue_is_bounded_in_bytes_of_all_kinds() {
-        let mut large = message();
-        let text = message::text(&"x".repeat(50_000));
-        large.properties.user_properties = vec![(text.clone(), text); 2];
-        let mut transient = Queue::new(MAX_WINDOW);
-        let mut sent = 0;
-        while transient.push(Box::new(Delivery::new(large.clone(), vec![]))).is_ok() {
-            sent += transient.pump().len();
-        }
-        assert_eq!((sent, transient.waiting.len()), (6, 5), "1 MiB of unacknowledged messages, and 1 MiB that waits");
-        assert!(transient.acknowledge(packet_of(1).unwrap()));
-        assert_eq!(transient.pump().len(), 1);
-    }
-
-    /// Queues a message and returns the packet id under which it is sent at once.
-    fn sent(queue: &mut Queue) -> PacketId {
-        queue.push(waiting().into()).unwrap();
-        match queue.pump().pop() {
-            Some(Event::Deliver(delivery)) => delivery.packet_id.unwrap(),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn a_packet_id_is_not_used_again_before_it_is_acknowledged_2_2_1_4() {
-        let mut transient = Queue::new(2);
-        let kept = sent(&mut transient);
-        for _ in 0..=PACKET_IDS {
-            let next = sent(&mut transient);
-            assert_ne!(next, kept);
-            assert!(transient.acknowledge(next));
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! A session whose connection is on this node.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use covey_codec::{MqttStr, ProtocolVersion, QoS};
 use covey_core::topic::SplitName;
@@ -10,14 +11,15 @@ use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::{ConnectionId, NodeEpoch, OwnerEpoch};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep};
 
 use super::inflight::{Full, Inflight};
+use super::payloads::Payloads;
 use super::shares::Shares;
 use crate::publish::message;
 use crate::transient::TransientSession;
 
-/// Most QoS 0 messages that wait for a connection, as many as a transient queue holds. Further ones are dropped and
-/// counted.
+/// Most QoS 0 messages that wait for a connection. Further ones are dropped and counted.
 const MAX_QOS0_QUEUED: usize = 1000;
 /// Most events that wait for a connection. Those beyond QoS 0 are for a window of deliveries with their PUBRELs.
 const MAX_EVENTS: usize = MAX_QOS0_QUEUED + 300;
@@ -86,10 +88,10 @@ impl LocalSession {
     }
 
     /// Charges messages of a shard to the node and sends them. A connection for which there is no memory is closed.
-    pub(super) fn charge_and_send(&self, mut events: Vec<Event>) {
+    pub(super) fn charge_and_send(&self, mut events: Vec<Event>, payloads: &Payloads) {
         for event in &mut events {
             if let Event::Deliver(delivery) = event {
-                message::charge(Arc::make_mut(&mut delivery.message), self.backlog.node());
+                payloads.charge(Arc::make_mut(&mut delivery.message));
                 if !self.admit(delivery) {
                     return;
                 }
@@ -145,20 +147,39 @@ impl LocalSession {
     }
 
     /// Queues a QoS 1 or 2 delivery for a transient session; a full queue closes the session (0x97).
-    pub(super) fn queue(&self, delivery: Box<Delivery>) {
+    pub(super) fn queue(self: &Arc<Self>, delivery: Box<Delivery>) {
         if let SessionState::Transient(session) = &mut *self.state.lock() {
             self.push(session, delivery);
         }
     }
 
     /// Queues a delivery for the transient session, which is that of the locked state.
-    pub(super) fn push(&self, session: &mut TransientSession, mut delivery: Box<Delivery>) {
+    pub(super) fn push(self: &Arc<Self>, session: &mut TransientSession, mut delivery: Box<Delivery>) {
         if !self.admit(&mut delivery) {
             return;
         }
-        match session.push(delivery) {
-            Ok(events) => self.send(events),
+        match session.queue.push(delivery, || self.backlog.has_room_for_burst() && !self.events.is_closed()) {
+            Ok(()) => self.send(session.queue.pump()),
             Err(Full) => self.close(Close::QueueFull),
+        }
+        if let Some(patience) = session.queue.watch_burst() {
+            tokio::spawn(Self::watch_burst(Arc::downgrade(self), patience));
+        }
+    }
+
+    /// Closes a transient session whose client does not work its burst off.
+    async fn watch_burst(session: Weak<Self>, mut patience: Duration) {
+        let began = Instant::now();
+        loop {
+            sleep(patience).await;
+            let Some(session) = session.upgrade() else { return };
+            // Locked until it is closed, or a later message could follow those that were dropped.
+            let SessionState::Transient(transient) = &mut *session.state.lock() else { return };
+            match transient.queue.check_burst(began.elapsed(), session.backlog.is_busy()) {
+                Ok(Some(next)) => patience = next,
+                Ok(None) => return,
+                Err(Full) => return session.close(Close::QueueFull),
+            }
         }
     }
 

@@ -5,7 +5,7 @@
 //!                                                 |-- PublishQueue: publishes in order
 //!                                                 '-- LocalSession: Inflight, or TransientSession; Shares
 //! Unanswered: publishes that are not acknowledged
-//! Registry: all LocalSessions, for deliveries; Seen: QoS 2 publishes that they have had
+//! Registry: all LocalSessions, for deliveries; Seen: QoS 2 publishes that they have had; Payloads: large ones that they share
 //! ```
 
 mod connect;
@@ -13,6 +13,7 @@ mod context;
 mod inflight;
 mod local;
 mod node_session;
+mod payloads;
 mod publish_queue;
 mod queued;
 mod registry;
@@ -26,7 +27,7 @@ mod will_wait;
 pub(crate) use connect::CLAIM_TIMEOUT;
 pub use connect::NodeSessions;
 pub(crate) use context::SessionContext;
-pub(crate) use inflight::{Full, PACKET_IDS, Queue};
+pub(crate) use inflight::{Full, PACKET_IDS, packet_of};
 pub use local::Surveyed;
 pub use node_session::NodeSession;
 pub(crate) use registry::Registry;

@@ -172,8 +172,11 @@ impl Session for NodeSession {
         }
     }
 
-    fn publish_unanswered(&self, message: Message) {
-        self.begin(message, None);
+    fn publish_unanswered(&self, message: Message) -> Option<BoxFuture<'static, ()>> {
+        match self.begin(message, None) {
+            Begun::Routed(_) => None,
+            Begun::Queued(_) => self.queue.lock().pause(),
+        }
     }
 
     fn release(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {

@@ -7,6 +7,7 @@ use covey_codec::QoS;
 use covey_core::shard::Outcome;
 use covey_mqtt::budget::{ALLOWANCE, Budget};
 use covey_mqtt::session::Message;
+use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -14,9 +15,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::retaining::{Receipts, Retaining, RetainingGuard};
 use crate::publish::{PendingAck, message};
 
-/// Most bytes of QoS 0 messages of one session that wait behind a retained or QoS 2 message. Further ones are dropped
-/// and counted; a message that finds the queue empty is always taken.
+/// Bytes of waiting QoS 0 messages above which their client is paused, until half of that is left (docs/adr/0058-bursts.md). Those
+/// that come nevertheless are dropped and counted.
 const MAX_QOS_0_BYTES: usize = 1 << 20;
+/// Time from the first pause after which there is no further one until the queue has been empty. The client's pings and
+/// acknowledgements wait behind its messages.
+const PAUSE_PATIENCE: Duration = Duration::from_secs(5);
 /// Most bytes of a publish that is committed together with others.
 const MAX_TOGETHER_BYTES: usize = 16 << 10;
 /// Longest time that publishes wait for a SUBSCRIBE before them, from its arrival on.
@@ -33,6 +37,8 @@ pub(super) struct PublishQueue {
     waiting: VecDeque<QueuedPublish>,
     /// Bytes of the QoS 0 messages in `waiting`.
     qos_0_bytes: usize,
+    /// `None` if the client was not paused since the queue was empty.
+    pauses: Option<Box<Pauses>>,
     /// Cancelled when the task that routes the waiting messages ends; `None` if there is no such task and nothing is left.
     routing: Option<CancellationToken>,
     /// The last SUBSCRIBE; `None` before the first one.
@@ -41,6 +47,15 @@ pub(super) struct PublishQueue {
     pub(super) retaining: Retaining,
     /// True if the connection has ended while it still held the session.
     pub(super) has_ended_as_owner: bool,
+}
+
+/// The pauses of a client that sends QoS 0 messages faster than they are routed.
+#[derive(Debug)]
+struct Pauses {
+    /// End of the last one.
+    until: Instant,
+    /// Dropped to end the present one.
+    present: Option<oneshot::Sender<()>>,
 }
 
 /// A SUBSCRIBE, and all before it, for which later publishes wait.
@@ -128,8 +143,8 @@ impl PublishQueue {
         }
         let bytes = qos_0_bytes(&publish.message);
         if publish.message.qos == QoS::AtMostOnce {
-            let most = if node.is_exceeded() { ALLOWANCE } else { MAX_QOS_0_BYTES };
-            if self.qos_0_bytes + bytes > most && !self.waiting.is_empty() {
+            let lacks_memory = node.is_exceeded() && self.qos_0_bytes + bytes > ALLOWANCE && !self.waiting.is_empty();
+            if lacks_memory || self.qos_0_bytes > MAX_QOS_0_BYTES {
                 return Err(Overfull);
             }
             publish.message.payload = node.attach(std::mem::take(&mut publish.message.payload), bytes);
@@ -138,6 +153,20 @@ impl PublishQueue {
         publish.subscribed.clone_from(&self.subscribed);
         self.waiting.push_back(publish);
         Ok(self.routing.is_none().then(|| self.routing.insert(CancellationToken::new()).clone().drop_guard()))
+    }
+
+    /// Returns a future until whose end the client should not be read; `None` if it may go on.
+    pub(super) fn pause(&mut self) -> Option<BoxFuture<'static, ()>> {
+        if self.qos_0_bytes <= MAX_QOS_0_BYTES {
+            return None;
+        }
+        let now = Instant::now();
+        let pauses = self.pauses.get_or_insert_with(|| Box::new(Pauses { until: now + PAUSE_PATIENCE, present: None }));
+        (now < pauses.until).then(|| {
+            let (present, is_over) = oneshot::channel();
+            pauses.present = Some(present);
+            timeout_at(pauses.until, is_over).map(drop).boxed()
+        })
     }
 
     /// Returns a token that is cancelled when the waiting publishes are routed or given up; `None` if none waits.
@@ -162,6 +191,10 @@ impl PublishQueue {
     pub(super) fn pop(&mut self) -> Option<QueuedPublish> {
         let next = self.waiting.pop_front();
         self.qos_0_bytes -= next.as_ref().map_or(0, |next| qos_0_bytes(&next.message));
+        if let Some(pauses) = self.pauses.as_mut().filter(|_| self.qos_0_bytes <= MAX_QOS_0_BYTES / 2) {
+            pauses.present = None;
+        }
+        self.pauses.take_if(|_| next.is_none());
         next
     }
 
@@ -179,7 +212,10 @@ impl PublishQueue {
     /// Returns whether the task that routes the queue must end, because nothing waits. The next publish is then routed at
     /// once, or starts another task.
     pub(super) fn end(&mut self) -> bool {
-        self.routing.take_if(|_| self.waiting.is_empty());
+        if self.waiting.is_empty() {
+            // A burst has left capacity behind that no budget counts.
+            (self.waiting, self.routing) = Default::default();
+        }
         self.routing.is_none()
     }
 }
@@ -253,5 +289,40 @@ mod tests {
         }
         assert!(queue.end());
         assert_eq!(began.elapsed().as_secs(), 5);
+    }
+
+    /// Queues messages of 10 KiB at QoS 0 and returns the first pause; `None` if one is dropped before that.
+    fn fill(queue: &mut PublishQueue) -> Option<BoxFuture<'static, ()>> {
+        loop {
+            let (topic, payload, properties) =
+                (message::text("a"), vec![0; 10 << 10].into(), PublishProperties::default());
+            let message = Message { topic, payload, qos: QoS::AtMostOnce, retain: true, properties };
+            let publish = QueuedPublish { message, reservation: None, routed: oneshot::channel().0, subscribed: None };
+            queue.push(publish, &Budget::new(usize::MAX)).ok()?;
+            if let Some(pause) = queue.pause() {
+                return Some(pause);
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_is_paused_before_its_qos_0_is_dropped_but_for_five_seconds_in_all() {
+        let (mut queue, began) = (PublishQueue::default(), Instant::now());
+        let mut pause = fill(&mut queue).unwrap();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        while (&mut pause).now_or_never().is_none() {
+            queue.pop().unwrap();
+        }
+        assert_eq!(queue.waiting.len(), 49);
+        fill(&mut queue).unwrap().await;
+        assert_eq!(began.elapsed(), PAUSE_PATIENCE);
+        assert!(fill(&mut queue).is_none());
+
+        while queue.pop().is_some() {}
+        assert!(fill(&mut queue).is_some());
+        while !queue.end() {
+            queue.pop();
+        }
+        assert_eq!(queue.waiting.capacity(), 0);
     }
 }

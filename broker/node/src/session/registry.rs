@@ -15,6 +15,7 @@ use covey_types::{ConnectionId, InboxSeq, OwnerEpoch};
 use parking_lot::Mutex;
 
 use super::local::{LocalSession, SessionState, Surveyed};
+use super::payloads::Payloads;
 use super::seen::Seen;
 use crate::Observer;
 use crate::publish::{RetainedMessages, message};
@@ -40,6 +41,8 @@ pub(crate) struct Registry {
     key_locks: [Mutex<()>; KEY_LOCKS],
     /// Counts the bytes that connections hold.
     budget: Budget,
+    /// Large payloads that wait for several connections.
+    pub(super) payloads: Payloads,
 }
 
 /// The same sessions by two keys.
@@ -103,7 +106,8 @@ impl Registry {
         budget: Budget,
     ) -> Arc<Self> {
         let (sessions, seen, key_locks) = Default::default();
-        Arc::new(Self { filters, retained, observer, sessions, seen, key_locks, budget })
+        let payloads = Payloads::new(budget.clone());
+        Arc::new(Self { filters, retained, observer, sessions, seen, key_locks, budget, payloads })
     }
 
     /// Registers a session. If two connections have the same client id, the one with the older owner epoch is closed.
@@ -269,7 +273,7 @@ impl Registry {
         }
     }
 
-    fn deliver_to(&self, session: &LocalSession, delivery: Box<Delivery>, retained: Option<Retained<'_>>) {
+    fn deliver_to(&self, session: &Arc<LocalSession>, delivery: Box<Delivery>, retained: Option<Retained<'_>>) {
         if delivery.message.qos > QoS::AtMostOnce {
             return session.queue(delivery);
         }
@@ -298,13 +302,13 @@ impl DeliverySink for Registry {
                 let SessionState::Durable(inflight) = &mut *state else { return None };
                 let (events, sequences) = inflight.take(items);
                 drop(state);
-                session.charge_and_send(events);
+                session.charge_and_send(events, &self.payloads);
                 (!sequences.is_empty()).then_some(Acknowledgement { client, owner, sequences })
             }
             FromShard::Qos0 { client, owner, retain, identifiers, expiry, body } => {
                 let session = self.find(&client, owner)?;
                 let mut message = message::decode(&body, QoS::AtMostOnce, retain, expiry)?;
-                message::charge(&mut message, &self.budget);
+                self.payloads.charge(&mut message);
                 self.send_qos0(&session, Box::new(Delivery::new(message, identifiers)));
                 None
             }
@@ -329,7 +333,7 @@ impl DeliverySink for Registry {
             session.close(Close::QueueFull);
             return Vec::new();
         };
-        session.charge_and_send(events);
+        session.charge_and_send(events, &self.payloads);
         unreadable
     }
 }

@@ -8,13 +8,13 @@ use covey_codec::{MqttStr, QoS, ReasonCode};
 use covey_core::shard::{self, FILTERS_PER_OPERATION, Operation, Outcome, Publication, Subscribed, WantRetained};
 use covey_core::subscriptions::Options;
 use covey_core::topic::Filter;
-use covey_mqtt::budget::Budget;
 use covey_mqtt::session::{Delivery, Subscription};
 use futures::future::{BoxFuture, FutureExt as _, join_all};
 use tokio::sync::oneshot::{self, error::RecvError};
 
 use super::local::SessionState;
 use super::node_session::NodeSession;
+use super::payloads::Payloads;
 use crate::channel::reply;
 use crate::publish::{Reading, message};
 use crate::transient::{Admission, Request};
@@ -213,9 +213,10 @@ impl NodeSession {
             if let SessionState::Transient(session) = &mut *self.local.state.lock() {
                 match session.admit_retained(request, found) {
                     Admission::Send => {
-                        let message = self.context.retained.refresh(found);
-                        let delivery = message
-                            .and_then(|message| retained_delivery(&message, &request.wanted, &self.context.budget));
+                        let (message, payloads) =
+                            (self.context.retained.refresh(found), &self.context.registry.payloads);
+                        let delivery =
+                            message.and_then(|message| retained_delivery(&message, &request.wanted, payloads));
                         if let Some(delivery) = delivery {
                             session.note_retained(found);
                             self.local.push(session, delivery);
@@ -241,10 +242,10 @@ impl NodeSession {
 }
 
 /// Returns the delivery of a retained message to a transient subscription; `None` if it cannot be decoded.
-fn retained_delivery(found: &Publication, wanted: &Subscription, node: &Budget) -> Option<Box<Delivery>> {
+fn retained_delivery(found: &Publication, wanted: &Subscription, payloads: &Payloads) -> Option<Box<Delivery>> {
     let qos = found.qos.min(wanted.qos);
     let mut message = message::decode(&found.body, qos, true, found.expiry)?;
-    message::charge(&mut message, node);
+    payloads.charge(&mut message);
     Some(Box::new(Delivery::new(message, wanted.identifier.into_iter().collect())))
 }
 

@@ -23,7 +23,7 @@ use covey_contract::proto::Frame;
 /// Time after which the sender of QoS 0 messages gets an answer. Its pings wait behind these messages, which have no receipt, so it
 /// would take a slow stream for a silent one.
 const ANSWER_INTERVAL: Duration = Duration::from_millis(100);
-/// Most messages that are delivered before the connections run. All may be for one session, whose queue takes 1,000.
+/// Most messages that are delivered before the connections run. All may be for one session, whose queue may take only 1,000.
 const MESSAGES_PER_TURN: usize = 128;
 
 /// Delivers a message to the sessions here and returns the number that matched.

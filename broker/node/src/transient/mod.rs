@@ -12,6 +12,7 @@ mod filters;
 mod incoming;
 mod outgoing;
 mod peers;
+mod queue;
 mod session;
 #[cfg(test)]
 mod tests;

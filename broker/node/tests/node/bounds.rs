@@ -8,7 +8,7 @@ use covey_node::DurableTotals;
 use covey_types::{GroupId, ShardId};
 use futures::FutureExt as _;
 
-use crate::one_shard::single_node;
+use crate::one_shard::{single_node, single_node_with};
 use crate::shard_links::shard_of;
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
@@ -190,7 +190,11 @@ async fn clients_that_read_nothing_make_a_node_hold_no_more_than_twice_its_budge
             let topic = format!("{expiry}/{number}");
             let subscriber = cluster.connect(0, &topic, expiry).await;
             subscriber.session.subscribe(vec![filter(&topic)]).await;
-            publisher.session.publish(large(&topic, QoS::AtLeastOnce), None).await;
+            // Equal payloads would be held once.
+            publisher
+                .session
+                .publish(Message { payload: vec![number; 256 << 10].into(), ..message(&topic, "") }, None)
+                .await;
             until("the subscriber has an event", || subscriber.events.waiting() > 0).await;
             subscribers.push(subscriber);
         }
@@ -202,6 +206,45 @@ async fn clients_that_read_nothing_make_a_node_hold_no_more_than_twice_its_budge
             subscriber.session.end(ENDED);
         }
         until("the memory is released", || cluster.node(0).buffered_bytes() == 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_message_is_held_once_for_all_clients_that_wait_for_it() {
+    let cluster = single_node_with(|config| config.mqtt.max_buffered_bytes = 1 << 20).await;
+    let publisher = cluster.admitted(0, "publisher").await;
+    let retained = Message { retain: true, ..large("a", QoS::AtLeastOnce) };
+    for (expiry, sent) in [(600, large("b", QoS::AtLeastOnce)), (600, large("c", QoS::AtMostOnce)), (0, retained)] {
+        if sent.retain {
+            publisher.session.publish(sent.clone(), None).await;
+        }
+        let mut fleet = Vec::new();
+        for number in 0..20 {
+            let device = cluster.admit(0, request(&format!("{}-{number}", sent.topic), expiry)).await;
+            device.session.subscribe(vec![filter(&sent.topic)]).await;
+            fleet.push(device);
+        }
+        if !sent.retain {
+            publisher.session.publish(sent.clone(), None).await;
+        }
+        until("each device has an event", || fleet.iter().all(|device| device.events.waiting() > 0)).await;
+        for device in &mut fleet {
+            let event = device.events.try_recv();
+            assert!(matches!(event, Some(Event::Deliver(delivery)) if *delivery.message == sent), "{}", sent.topic);
+        }
+        until("the memory is released", || cluster.node(0).buffered_bytes() == 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_beyond_its_part_of_the_budget_ends_a_transient_session_and_is_released_at_once() {
+    let cluster = single_node_with(|config| config.mqtt.max_buffered_bytes = 64 << 20).await;
+    let slow = cluster.admit(0, request("slow", 0)).await;
+    slow.session.subscribe(vec![filter("jobs")]).await;
+    for count in 1..=60 {
+        slow.session.publish(large("jobs", QoS::AtLeastOnce), None).await;
+        assert_eq!(slow.events.is_closed(), count >= 32, "after {count} messages");
+        assert!(count < 32 || cluster.node(0).buffered_bytes() < 2 << 20, "after {count} messages");
     }
 }
 
@@ -330,8 +373,9 @@ async fn other_tasks_run_while_the_queued_publishes_of_a_session_reach_many_subs
     }
     let publisher = cluster.connect(0, "publisher", 0).await;
     let unanswered = publisher.session.subscribe(vec![filter("unused")]);
-    (0..900)
-        .for_each(|_| publisher.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message("news", "") }));
+    (0..900).for_each(|_| {
+        drop(publisher.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message("news", "") }));
+    });
     drop(unanswered);
     while subscribers[0].events.waiting() == 0 {
         tokio::task::yield_now().await;

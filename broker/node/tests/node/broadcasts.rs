@@ -105,6 +105,6 @@ async fn broadcasts_that_wait_at_a_takeover_do_not_follow_the_messages_of_the_ne
 async fn the_work_of_broadcasts_at_qos_0_ends_the_turn_of_their_publisher() {
     let (_cluster, client) = audience().await;
     let send = |topic| client.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message(topic, "") });
-    let must_yield = |topic| crowding::watch(|| (0..2).for_each(|_| send(topic))).1;
+    let must_yield = |topic| crowding::watch(|| (0..2).for_each(|_| drop(send(topic)))).1;
     assert_eq!(["jobs", "news/a"].map(must_yield), [false, true]);
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use covey_contract::access::{CertificateName, OnDenial, Quotas};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -212,6 +212,12 @@ impl Session for FakeSession {
         super::take_time_if_slow(&message.topic);
         let published = self.0.state.lock().published;
         self.0.answer(Call::Publish(Box::new(message), packet_id), published)
+    }
+
+    /// A retained message pauses its client until its call is completed.
+    fn publish_unanswered(&self, message: Message) -> Option<BoxFuture<'static, ()>> {
+        let (pauses, done) = (message.retain, self.publish(message, None));
+        pauses.then(|| done.map(drop).boxed())
     }
 
     fn release(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {

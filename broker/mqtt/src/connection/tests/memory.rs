@@ -97,6 +97,20 @@ async fn a_client_that_does_not_finish_a_large_packet_is_closed_only_above_the_b
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_that_keeps_uploading_finishes_its_packet_above_the_budget() {
+    let bench = bench();
+    let (mut client, mut packet) = (bench.connect(V5).await, encoded(&message(1, 2 * LARGE)));
+    client.send_bytes(&packet.split_to(LARGE / 2)).await;
+    sleep(SECOND).await;
+    let _others = others(&bench, 1);
+    for part in packet.chunks(2000) {
+        sleep(SECOND / 10).await;
+        client.send_bytes(part).await;
+    }
+    client.expect_ack(Packet::PubAck, 1, ReasonCode::Success).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn packets_that_wait_for_room_do_not_keep_the_budget_exceeded_for_ever() {
     let bench = Bench::with(Limits { max_packet_size: 256 << 10, max_connections: 100, ..limits() });
     let (others, mut clients) = (others(&bench, 1), Vec::new());

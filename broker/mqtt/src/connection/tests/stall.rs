@@ -43,6 +43,23 @@ async fn a_3_1_1_client_that_publishes_far_ahead_is_paused_and_goes_on_when_ackn
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_that_its_session_pauses_is_neither_read_nor_closed_and_gets_its_messages() {
+    let bench = Bench::new();
+    let mut client = bench.connect_with(Connect { keep_alive: 1, ..connect(V311) }).await;
+    bench.fake.set(|state| state.hold = true);
+    client
+        .send_all([true, false].map(|retain| Packet::Publish(Publish { retain, ..publish(QoS::AtMostOnce, 0) })))
+        .await;
+    client.expect_silence(10 * SECOND).await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 1))).await;
+    assert!(matches!(client.recv().await, Packet::Publish(_)));
+    assert_eq!(begun(&bench), 1);
+    bench.fake.complete(0);
+    client.ping().await;
+    assert_eq!(begun(&bench), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_3_1_1_client_whose_publishes_stay_held_is_closed_unacknowledged() {
     let bench = Bench::new();
     let mut client = bench.connect(V311).await;

@@ -9,11 +9,11 @@ use covey_core::shard::Publication;
 use covey_core::subscriptions::Options;
 use covey_core::topic::{Filter, SplitName};
 use covey_mqtt::budget::Records;
-use covey_mqtt::session::{Delivery, Event, Subscription};
+use covey_mqtt::session::{Event, Subscription};
 use covey_types::ConnectionId;
 
 use super::filters::Filters;
-use crate::session::{Full, Queue};
+use super::queue::Queue;
 
 /// Topics of live copies that are remembered while subscriptions await retained messages. They matter until this node has
 /// applied the writes, after which it does not read the messages that they replace.
@@ -33,7 +33,7 @@ pub(crate) struct TransientSession {
     /// The connection, which names the session in [`Filters`].
     connection: ConnectionId,
     /// Queue and deliveries in flight.
-    queue: Queue,
+    pub(crate) queue: Queue,
     /// Packet ids of QoS 2 publishes from the client that are not released.
     receiving: BTreeSet<PacketId>,
     /// Subscriptions by their text.
@@ -306,15 +306,6 @@ impl TransientSession {
             self.live.get_or_insert_default().note(name.as_str(), index, self.last_request);
             self.charge_records();
         }
-    }
-
-    /// Queues a QoS 1 or 2 message and returns what may be sent now.
-    ///
-    /// # Errors
-    /// Returns [`Full`] if the queue has no room: the session must be closed with 0x97.
-    pub(crate) fn push(&mut self, delivery: Box<Delivery>) -> Result<Vec<Event>, Full> {
-        self.queue.push(delivery)?;
-        Ok(self.queue.pump())
     }
 
     /// Ends deliveries and returns what may be sent now. Unknown packet ids are ignored.

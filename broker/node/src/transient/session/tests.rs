@@ -4,7 +4,7 @@ use bytes::Bytes;
 use covey_codec::QoS;
 use covey_codec::packet::PublishProperties;
 use covey_mqtt::budget::{Backlog, Budget};
-use covey_mqtt::session::Message;
+use covey_mqtt::session::{Delivery, Message};
 
 use super::*;
 use crate::publish::message;
@@ -140,7 +140,8 @@ fn a_retained_message_waits_until_it_can_be_sent_at_once() {
     )
     .unwrap();
     for _ in 0..10 {
-        session.push(Box::new(Delivery::new(message.clone(), vec![]))).unwrap();
+        session.queue.push(Box::new(Delivery::new(message.clone(), vec![])), || false).unwrap();
+        session.queue.pump();
     }
     assert_eq!(session.admit_retained(&request, &retained("a", 8)), Admission::Wait, "the window is 10");
     assert!(session.acknowledge(&[PacketId::new(2).unwrap()]).is_empty());

@@ -208,7 +208,7 @@ async fn overrun_reader(tester: &Tester<'_>) -> Result<()> {
     loop {
         let (mut reader, _) = Client::admitted(&tester.local.address(2), &options).await?;
         reader.subscribe("t/overrun").await?;
-        for _ in 0..50 {
+        for _ in 0..80 {
             writer.publish("t/overrun", &"x".repeat(60_000)).await?;
         }
         sleep(Duration::from_secs(1)).await;
