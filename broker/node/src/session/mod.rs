@@ -17,6 +17,7 @@ mod payloads;
 mod publish_queue;
 mod queued;
 mod registry;
+mod retained_write;
 mod retaining;
 mod seen;
 mod shares;

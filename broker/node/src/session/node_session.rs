@@ -57,8 +57,8 @@ impl NodeSession {
         {
             return Begun::Routed(pending.under(permit));
         }
-        let (routed, receiver) = oneshot::channel();
-        match queue.push(QueuedPublish { message, reservation, routed, subscribed: None }, &self.context.budget) {
+        let (publish, receiver) = QueuedPublish::new(message, reservation);
+        match queue.push(publish, &self.context.budget) {
             Ok(Some(routing)) => {
                 let session = self.clone();
                 self.spawn("queued publishes", async move {

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::retained_write::RetainedWrite;
 use super::retaining::{Receipts, Retaining, RetainingGuard};
 use crate::publish::{PendingAck, message};
 
@@ -85,6 +86,8 @@ pub(super) struct QueuedPublish {
     pub(super) routed: oneshot::Sender<Routed>,
     /// The SUBSCRIBEs before it. Set by [`PublishQueue::push`].
     pub(super) subscribed: Option<Subscribing>,
+    /// Set if it shares the write of an earlier retained publish.
+    pub(super) write: Option<RetainedWrite>,
 }
 
 /// Reservation of the packet id of a QoS 2 publish.
@@ -96,6 +99,28 @@ pub(super) enum Reservation {
     Repeated,
     /// Receives the answer from the shard of a durable session.
     Requested(oneshot::Receiver<Outcome>),
+    /// That answer; `None` if the epoch has ended.
+    Answered(Option<Box<Outcome>>),
+}
+
+impl Reservation {
+    /// Returns whether the shard has not reserved it, or not yet.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        match self {
+            Self::New | Self::Repeated => false,
+            Self::Requested(_) => true,
+            Self::Answered(answer) => {
+                !matches!(answer.as_deref(), Some(Outcome::Qos2Begun { .. } | Outcome::Qos2Repeated { .. }))
+            }
+        }
+    }
+
+    /// Waits until it is no longer [`Requested`](Self::Requested). Cancel safe.
+    pub(super) async fn settle(&mut self) {
+        if let Self::Requested(answer) = self {
+            *self = Self::Answered(answer.await.ok().map(Box::new));
+        }
+    }
 }
 
 /// Result of routing a publish: its place in the order is fixed.
@@ -204,6 +229,11 @@ impl PublishQueue {
         self.waiting.push_front(publish);
     }
 
+    /// Returns the waiting publishes, oldest first.
+    pub(super) fn waiting(&mut self) -> impl Iterator<Item = &mut QueuedPublish> {
+        self.waiting.iter_mut()
+    }
+
     /// Returns the number of waiting publishes of QoS 0.
     pub(super) fn count_qos_0(&self) -> usize {
         self.waiting.iter().filter(|publish| publish.message.qos == QoS::AtMostOnce).count()
@@ -221,11 +251,16 @@ impl PublishQueue {
 }
 
 impl QueuedPublish {
+    /// Returns a publish and the receiver of its result.
+    pub(super) fn new(message: Message, reservation: Option<Reservation>) -> (Self, oneshot::Receiver<Routed>) {
+        let (routed, receiver) = oneshot::channel();
+        (Self { message, reservation, routed, subscribed: None, write: None }, receiver)
+    }
+
     /// Returns whether its commit must not overlap with that of another publish of the session: it has to wait for
-    /// SUBSCRIBEs or for its packet id before it is stored, or is so large that many of them must not be in memory.
+    /// SUBSCRIBEs, or is so large that many of them must not be in memory.
     pub(super) fn is_alone(&self) -> bool {
-        (self.reservation.is_some() && self.message.retain)
-            || self.subscribed.as_ref().is_some_and(|one| !one.answered.is_cancelled())
+        self.subscribed.as_ref().is_some_and(|one| !one.answered.is_cancelled())
             || message::size(&self.message) > MAX_TOGETHER_BYTES
     }
 }
@@ -254,12 +289,7 @@ mod tests {
         };
         let message =
             Message { topic: text, payload: buffer.slice(..5), qos: QoS::ExactlyOnce, retain: true, properties };
-        let publish = QueuedPublish {
-            message: message.clone(),
-            reservation: None,
-            routed: oneshot::channel().0,
-            subscribed: None,
-        };
+        let publish = QueuedPublish::new(message.clone(), None).0;
         queue.push(publish, &Budget::new(0)).unwrap();
         let queued = queue.pop().unwrap().message;
         assert_eq!(queued, message);
@@ -279,10 +309,7 @@ mod tests {
                 retain: false,
                 properties: PublishProperties::default(),
             };
-            let (routed, _) = oneshot::channel();
-            queue
-                .push(QueuedPublish { message, reservation: None, routed, subscribed: None }, &Budget::new(0))
-                .unwrap();
+            queue.push(QueuedPublish::new(message, None).0, &Budget::new(0)).unwrap();
         }
         while let Some(publish) = queue.pop() {
             publish.subscribed.unwrap().wait().await;
@@ -297,7 +324,7 @@ mod tests {
             let (topic, payload, properties) =
                 (message::text("a"), vec![0; 10 << 10].into(), PublishProperties::default());
             let message = Message { topic, payload, qos: QoS::AtMostOnce, retain: true, properties };
-            let publish = QueuedPublish { message, reservation: None, routed: oneshot::channel().0, subscribed: None };
+            let publish = QueuedPublish::new(message, None).0;
             queue.push(publish, &Budget::new(usize::MAX)).ok()?;
             if let Some(pause) = queue.pause() {
                 return Some(pause);

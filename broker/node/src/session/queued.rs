@@ -1,6 +1,7 @@
 //! Routing of the publishes in a session's queue. What they require is committed for many of them at a time; they are
 //! routed in the order in which they arrived.
 
+use bytes::Bytes;
 use covey_codec::{PacketId, QoS};
 use covey_core::retained::{self, Refusal};
 use covey_core::shard::{Once, Operation, Outcome, Publication};
@@ -15,6 +16,7 @@ use tokio::sync::oneshot;
 use super::local::SessionState;
 use super::node_session::NodeSession;
 use super::publish_queue::{QueuedPublish, Reservation, Routed};
+use super::retained_write::RetainedWrite;
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
 use crate::membership::FormatLevel;
@@ -33,6 +35,8 @@ struct Committed {
     /// Receives the result.
     routed: oneshot::Sender<Routed>,
     permit: Permit,
+    /// Payload of a QoS 0 message, which has its charge. The connection is charged for the others.
+    _charged: Option<Bytes>,
 }
 
 /// The publishes that have left the queue and are not routed yet.
@@ -42,6 +46,10 @@ struct Commits {
     running: FuturesOrdered<BoxFuture<'static, Option<Committed>>>,
     /// Time of routing. Most publishes need no commit, so nothing else makes their task yield.
     turn: Turn,
+    /// True if one of them may have QoS 2.
+    has_qos2: bool,
+    /// True if one of them may wait for the reservation of its packet id, or fail for the lack of it.
+    has_unreserved: bool,
 }
 
 impl NodeSession {
@@ -57,17 +65,13 @@ impl NodeSession {
     /// Returns `None` if publishes are left.
     async fn route_while_leased(&self) -> Option<()> {
         let mut commits = Commits::default();
-        let mut has_qos2 = false;
         loop {
             let next = if commits.running.len() < MAX_TOGETHER { self.queue.lock().pop() } else { None };
-            if let Some(publish) = next {
+            if let Some(mut publish) = next {
                 let is_alone = publish.is_alone();
-                // A retained message is not stored while a shard may hold up the publishes before it.
-                if is_alone || (has_qos2 && publish.message.retain) {
+                if is_alone || self.depends_on_qos2(&publish, &commits) {
                     self.route_all(&mut commits).await?;
-                    has_qos2 = false;
                 }
-                has_qos2 |= publish.reservation.is_some();
                 if let Some(subscribed) = &publish.subscribed {
                     // The SUBSCRIBE may outlive the connection. A publish that went on waiting would follow those of the next one.
                     tokio::select! {
@@ -76,12 +80,14 @@ impl NodeSession {
                         () = self.local.events.closed() => {}
                     }
                 }
-                let Some(permit) = self.until_due(&publish.message, &mut commits).await? else {
+                let Some(permit) = self.until_due(&mut publish, &mut commits).await? else {
                     self.queue.lock().put_back(publish);
                     // Those before it may be stored already, and then subscribers have to get them too.
                     self.route_all(&mut commits).await;
                     return None;
                 };
+                commits.has_qos2 |= publish.reservation.is_some();
+                commits.has_unreserved |= publish.reservation.as_ref().is_some_and(Reservation::is_in_doubt);
                 commits.running.push_back(self.commit(publish, permit));
                 if is_alone {
                     self.route_all(&mut commits).await?;
@@ -97,11 +103,37 @@ impl NodeSession {
         }
     }
 
+    /// Returns whether a retained message must not be stored before the running commits are done: a shard may hold one of them up, or the
+    /// former message of its topic is among them and either may be [refused](super::retaining::Retaining::refused).
+    fn depends_on_qos2(&self, publish: &QueuedPublish, commits: &Commits) -> bool {
+        let has_qos2 = commits.has_qos2 || publish.reservation.is_some();
+        let is_storing = || self.queue.lock().retaining.is_storing(&publish.message.topic);
+        publish.message.retain && (commits.has_unreserved || (has_qos2 && is_storing()))
+    }
+
+    /// Waits for the packet id of a retained publish, which is stored under its exactly-once key. The publishes before it are routed meanwhile.
+    async fn until_reserved(&self, reservation: &mut Reservation, commits: &mut Commits) -> Option<()> {
+        loop {
+            tokio::select! {
+                biased;
+                () = reservation.settle() => return Some(()),
+                Some(committed) = commits.running.next() => self.route_committed(committed?, &mut commits.turn).await?,
+            }
+        }
+    }
+
     /// Waits until a publish may be stored and routed, and returns its permit. It has none if it must stay in the queue. Returns `None` if an
     /// earlier publish was dropped.
-    async fn until_due(&self, message: &Message, commits: &mut Commits) -> Option<Option<Permit>> {
+    async fn until_due(&self, publish: &mut QueuedPublish, commits: &mut Commits) -> Option<Option<Permit>> {
+        // One that shares a write is being stored already.
+        let QueuedPublish { message, reservation, write: None, .. } = publish else {
+            return Some(Some(Permit::default()));
+        };
         if message.retain && !self.until_storable(&message.topic, commits).await? {
             return Some(None);
+        }
+        if let Some(reservation) = reservation.as_mut().filter(|_| message.retain) {
+            self.until_reserved(reservation, commits).await?;
         }
         let mut permit = self.context.router.broadcasts.try_admit(message, &self.local.principal);
         if permit.is_none() {
@@ -133,7 +165,7 @@ impl NodeSession {
         if self.queue.lock().retaining.refused.contains(topic) {
             return Some(false);
         }
-        // After the end it is stored at once, so that the publishes of the next connection follow it.
+        // After the end it is stored as soon as possible, since the publishes of the next connection should follow it.
         while self.queue.lock().retaining.is_storing(topic) {
             tokio::select! {
                 biased;
@@ -193,6 +225,7 @@ impl NodeSession {
         while let Some(committed) = commits.running.next().await {
             self.route_committed(committed?, &mut commits.turn).await?;
         }
+        (commits.has_qos2, commits.has_unreserved) = (false, false);
         Some(())
     }
 
@@ -257,45 +290,58 @@ impl NodeSession {
         }
     }
 
-    /// Requests the commit of a retained message, in the order of the calls. The future waits for it and for the reservation.
+    /// Requests the commit of a retained message, in the order of the calls. The future waits for it, or else for the reservation.
     fn commit(&self, publish: QueuedPublish, permit: Permit) -> BoxFuture<'static, Option<Committed>> {
-        let QueuedPublish { message, reservation, routed, .. } = publish;
-        let mut publication = message::publication(&message, &self.local.client);
-        let (session, is_empty) = (self.clone(), message.payload.is_empty());
+        let QueuedPublish { message, mut reservation, routed, mut write, .. } = publish;
+        let (mut publication, mut retaining) = (message::publication(&message, &self.local.client), None);
         let refusal = if self.is_refusal_final() { Refusal::Final } else { Refusal::Temporary };
-        let store = move |session: &Self, publication: &Publication| {
-            session.context.retained.store(session.local.epoch, publication, is_empty, refusal)
-        };
-        let retaining = message.retain.then(|| RetainingGuard::new(&self.queue, &message.topic));
-        // With a packet id it is stored only after that turned out to be new.
-        let stored = (message.retain && reservation.is_none()).then(|| store(self, &publication));
+        if message.retain && write.is_none() {
+            retaining = Some(RetainingGuard::new(&self.queue, &message.topic));
+            if let Some(Ok(_)) = self.on_reserved(reservation.as_ref(), &mut publication) {
+                write = Some(self.store(&message, &publication, refusal));
+            }
+        }
         // A durable session of MQTT 3.1.1 keeps the packet id of a refused QoS 2 publish, and sends the message again.
-        let is_retried = refusal == Refusal::Temporary && matches!(reservation, Some(Reservation::Requested(_)));
+        let is_retried = refusal == Refusal::Temporary && matches!(reservation, Some(Reservation::Answered(_)));
+        let (session, charged) = (self.clone(), (message.qos == QoS::AtMostOnce).then_some(message.payload));
         Box::pin(async move {
-            let mut attempt = session.until_reserved(reservation, &mut publication).await?;
-            if publication.retain && attempt.is_ok() {
-                let stored = stored.unwrap_or_else(|| store(&session, &publication)).await.ok()?;
-                attempt = session.on_stored(stored, &mut publication)?.and(attempt);
+            if let Some(reservation) = &mut reservation {
+                reservation.settle().await;
+            }
+            let mut attempt = session.on_reserved(reservation.as_ref(), &mut publication)?;
+            if let Some(write) = write {
+                attempt = session.on_stored(write.outcome().await?, &mut publication)?.and(attempt);
             }
             if publication.retain && is_retried && matches!(attempt, Err(Routed::Refused)) {
                 session.queue.lock().retaining.refused.insert(publication.topic.clone());
             }
-            Some(Committed { publish: attempt.map(|attempt| (publication, attempt, retaining)), routed, permit })
+            let publish = attempt.map(|attempt| (publication, attempt, retaining));
+            Some(Committed { publish, routed, permit, _charged: charged })
         })
     }
 
-    /// Waits for the packet id of a QoS 2 publish, and gives the publication its key. Returns `None` if the session is lost.
-    async fn until_reserved(
+    /// Requests the write of a retained message, or of a waiting one that supersedes it.
+    fn store(&self, message: &Message, publication: &Publication, refusal: Refusal) -> RetainedWrite {
+        RetainedWrite::request(message, self.queue.lock().waiting(), |newest| {
+            let newest = newest.map(|newest| message::publication(newest, &self.local.client));
+            let stored = newest.as_ref().unwrap_or(publication);
+            self.context.retained.store(self.local.epoch, stored, message.payload.is_empty(), refusal)
+        })
+    }
+
+    /// Gives the publication the key of its [settled](Reservation::settle) reservation. Returns `None` if the session is lost.
+    fn on_reserved(
         &self,
-        reservation: Option<Reservation>,
+        reservation: Option<&Reservation>,
         publication: &mut Publication,
     ) -> Option<Result<Attempt, Routed>> {
         let answer = match reservation {
             None | Some(Reservation::New) => return Some(Ok(Attempt::First)),
             Some(Reservation::Repeated) => return Some(Err(Routed::Repeated)),
-            Some(Reservation::Requested(answer)) => answer.await.ok()?,
+            Some(Reservation::Answered(answer)) => answer.as_deref()?,
+            Some(Reservation::Requested(_)) => unreachable!("the reservation is settled"),
         };
-        let (attempt, number, floor, created_by) = match answer {
+        let (attempt, number, floor, created_by) = match *answer {
             Outcome::Qos2Begun { number, floor, created_by } => (Attempt::First, number, floor, created_by),
             Outcome::Qos2Repeated { number, floor, created_by } => (Attempt::Repeated, number, floor, created_by),
             Outcome::Known(false) => return Some(Err(Routed::Refused)),

@@ -75,7 +75,9 @@ impl RetainingGuard {
         let receipts = pending.outcome().boxed().shared();
         let retaining = &mut self.queue.lock().retaining;
         retaining.unrouted -= usize::from(!std::mem::replace(&mut self.is_routed, true));
-        retaining.topics.insert(self.topic.clone(), (self.number, Some(receipts.clone())));
+        if let Some((_, known)) = retaining.topics.get_mut(&self.topic).filter(|(number, _)| *number == self.number) {
+            *known = Some(receipts.clone());
+        }
         receipts
     }
 }
@@ -115,5 +117,13 @@ mod tests {
         assert!(queue.lock().retaining.is_storing("a"));
         drop(second);
         assert!(!queue.lock().retaining.is_storing("a"));
+    }
+
+    #[test]
+    fn a_publish_that_is_routed_does_not_hide_a_later_one_of_its_topic() {
+        let queue = Arc::default();
+        let [mut first, _second] = [(); 2].map(|()| RetainingGuard::new(&queue, "a"));
+        drop((first.share(PendingAck::default()), first));
+        assert!(queue.lock().retaining.is_storing("a"));
     }
 }

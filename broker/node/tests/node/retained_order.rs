@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_codec::QoS;
+use covey_codec::{PacketId, QoS};
 use covey_mqtt::session::{ConnectRequest, Connected, Ended, Message, Published, Session, Subscription};
 use covey_node::NodeSession;
 use covey_types::GroupId;
@@ -349,4 +349,85 @@ async fn a_session_that_takes_no_retained_messages_gets_its_live_copies_at_the_l
     }
     send("late").await;
     assert_eq!(delivery(&mut subscriber).await.message.payload, "late");
+}
+
+/// Publishes values as retained messages of QoS 0, without waiting.
+fn burst(writer: &Client, values: std::ops::RangeInclusive<u32>) {
+    for value in values {
+        writer.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..retained(STATE, value) });
+    }
+}
+
+/// On one thread, the whole burst waits before the first message is stored.
+#[tokio::test]
+async fn a_burst_at_qos_0_to_one_topic_takes_one_commit_and_reaches_subscribers_whole() {
+    let cluster = one_shard::single_node().await;
+    let writer = cluster.admit(0, request("writer", 0)).await;
+    let mut subscribers = join_all([600, 0].map(|expiry| cluster.admit(0, request(&expiry.to_string(), expiry)))).await;
+    subscribe_all(&subscribers, Subscription { retain_handling: 2, ..of_round(STATE, 1) }).await;
+    write(&writer, "other", 0).await;
+    let before = cluster.node(0).group_status(GroupId::RETAINED).last;
+    burst(&writer, 1..=500);
+    for subscriber in &mut subscribers {
+        for value in 1..=500 {
+            assert_eq!(number(&next_copy(subscriber, 1).await), value);
+        }
+    }
+    subscribe_all(&subscribers, of_round(STATE, 500)).await;
+    expect_retained(&mut subscribers, 500).await;
+    // The group may also have committed its time.
+    assert!(applied(&cluster, 0) <= before + 2, "{} entries", applied(&cluster, 0) - before);
+}
+
+#[tokio::test]
+async fn the_late_live_copies_of_superseded_messages_do_not_follow_the_stored_one() {
+    let (cluster, writer, mut subscribers) = Box::pin(start()).await;
+    let mut watcher = cluster.admit(2, request("watcher", 0)).await;
+    until_provoked(&cluster, async |round| {
+        let (live, stored) = (Subscription { retain_handling: 2, ..of_round(STATE, round) }, 10 * round + 5);
+        subscribe(&watcher.session, live.clone()).await;
+        subscribe_all(&subscribers, live).await;
+        cluster.links().delay_calls(2, 1, Duration::from_millis(500));
+        burst(&writer, 10 * round..=stored);
+        while number(&next_copy(&mut watcher, round).await) < stored {}
+        subscribe_all(&subscribers, of_round(STATE, round)).await;
+        let firsts = join_all(subscribers.iter_mut().map(|subscriber| next_copy(subscriber, round))).await;
+        cluster.links().delay_calls(2, 1, Duration::ZERO);
+        write(&writer, STATE, stored + 1).await;
+        for (subscriber, first) in subscribers.iter_mut().zip(&firsts) {
+            copies_up_to(subscriber, round, first.clone(), stored + 1).await;
+            unsubscribe(&subscriber.session, STATE).await;
+        }
+        firsts.iter().all(|first| first.retain) && cluster.counts.outdated.swap(0, Ordering::Relaxed) > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn qos_0_messages_that_wait_for_the_commit_of_another_are_charged() {
+    let (cluster, writer, _) = Box::pin(start()).await;
+    (0..2).for_each(|other| cluster.links().cut_calls(2, other));
+    for retain in [true, true, false] {
+        let large = Message { qos: QoS::AtMostOnce, retain, ..message(STATE, &"x".repeat(10_000)) };
+        writer.session.publish_unanswered(large);
+    }
+    // They leave the queue of their session in this time.
+    sleep(Duration::from_millis(100)).await;
+    assert!(cluster.node(2).buffered_bytes() > 30_000);
+    cluster.links().heal();
+    until("the memory is released", || cluster.node(2).buffered_bytes() == 0).await;
+}
+
+#[tokio::test]
+async fn retained_publishes_at_qos_2_to_different_topics_share_their_commits() {
+    let cluster = one_shard::single_node().await;
+    for expiry in [0, 600] {
+        let (writer, before) = (cluster.admit(0, request(&expiry.to_string(), expiry)).await, applied(&cluster, 0));
+        let answers = (1..=60).map(|packet| {
+            let message = Message { qos: QoS::ExactlyOnce, ..retained(&format!("state/{packet}"), 0) };
+            writer.session.publish(message, PacketId::new(packet))
+        });
+        assert_eq!(within("PUBRECs", join_all(answers)).await, [Published::NoMatchingSubscribers; 60]);
+        assert!(applied(&cluster, 0) < before + 10, "{} entries", applied(&cluster, 0) - before);
+    }
 }

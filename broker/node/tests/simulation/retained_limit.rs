@@ -3,7 +3,7 @@
 //! In some seeds `mqtt.maxRetainedBytes` is small, and the retained messages have random sizes. Wills take more and more of the
 //! room, so that a message often does not fit, and a later one does.
 
-use crate::client::{Client, PUBLISHERS, Role};
+use crate::client::{Client, PUBLISHERS, RETAINED_TOPICS, Role};
 use crate::history::{Event, record};
 use crate::world::World;
 
@@ -21,6 +21,8 @@ pub(crate) fn begin(world: &mut World) {
         client.payload_bytes = 0..=PAYLOAD_BYTES;
     }
     for publisher in 0..PUBLISHERS {
-        record(Event::MayOverflow { topic: format!("{publisher}/0") });
+        for topic in RETAINED_TOPICS {
+            record(Event::MayOverflow { topic: format!("{publisher}/{topic}") });
+        }
     }
 }

@@ -29,6 +29,8 @@ use crate::world::SHARDS;
 pub(crate) const OPERATIONS: &str = "client operations";
 /// The clients below this number publish.
 pub(crate) const PUBLISHERS: usize = 4;
+/// Numbers of the topics to which each of them publishes with the retain flag.
+pub(crate) const RETAINED_TOPICS: [usize; 2] = [0, 3];
 /// Topic of the [`Role::Device`] and of its wills.
 const PRESENCE: &str = "will/device";
 /// Filter of the wills of [`Role::Loner`]. They are not retained and match no durable session, so they wait for nodes only.

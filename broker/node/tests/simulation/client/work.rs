@@ -5,7 +5,7 @@ use covey_codec::QoS;
 use covey_codec::packet::PublishProperties;
 use covey_mqtt::session::Message;
 
-use super::{Client, Flight, GONE, PRESENCE, PUBLISHERS, Pace, Role, SHARES};
+use super::{Client, Flight, GONE, PRESENCE, PUBLISHERS, Pace, RETAINED_TOPICS, Role, SHARES};
 use crate::ballast::Ballast;
 use crate::connection::{ToNode, text};
 use crate::history::{Event, MessageId, next_number, record};
@@ -17,8 +17,8 @@ const READINGS: &str = "readings/+";
 const NOTES: &str = "notes";
 /// First filter of each session of the [`Role::Restarter`]. It stays, so a CONNACK without filters tells of a new session.
 const FIRST_FILTER: &str = "2/1";
-/// Topics of each publisher. The messages of the first are retained.
-const TOPICS: usize = 3;
+/// Topics of each publisher.
+const TOPICS: usize = 4;
 /// Most incomplete publishes of a publisher.
 const WINDOW: usize = 16;
 
@@ -27,7 +27,7 @@ impl Client {
     pub(crate) fn prompt(&mut self, topic: &str) {
         let own = topic.strip_prefix(&format!("{}/", self.number));
         if own.is_some() && self.session.is_some() && self.flights.len() < WINDOW {
-            self.publish(topic.into(), own == Some("0"));
+            self.publish(topic.into(), RETAINED_TOPICS.iter().any(|number| own == Some(&number.to_string())));
         }
     }
 
@@ -109,8 +109,12 @@ impl Client {
     }
 
     pub(super) fn publish_burst(&mut self) {
-        let topic = rand::random_range(0..TOPICS);
+        let mut topic = rand::random_range(0..TOPICS);
         for _ in 0..rand::random_range(1..=self.burst) {
+            // Only the commits of different topics overlap.
+            if RETAINED_TOPICS.contains(&topic) {
+                topic = RETAINED_TOPICS[rand::random_range(0..RETAINED_TOPICS.len())];
+            }
             self.prompt(&format!("{}/{topic}", self.number));
         }
     }
