@@ -176,6 +176,13 @@ pub(crate) fn copied_size(delivery: &covey_mqtt::session::Delivery) -> usize {
         + size_of_val(delivery.subscription_identifiers.as_slice())
 }
 
+/// Returns a small message of QoS 1 for tests.
+#[cfg(test)]
+pub(crate) fn sample() -> Message {
+    let (topic, payload) = (text("a"), Bytes::from_static(b"x"));
+    Message { topic, payload, qos: QoS::AtLeastOnce, retain: false, properties: PublishProperties::default() }
+}
+
 #[cfg(test)]
 mod tests {
     use covey_codec::packet::PublishProperties;

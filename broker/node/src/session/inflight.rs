@@ -100,24 +100,10 @@ pub(crate) struct Full;
 
 #[cfg(test)]
 pub(super) mod tests {
-    use bytes::Bytes;
-    use covey_codec::packet::PublishProperties;
-    use covey_mqtt::session::Message;
-
     use super::*;
 
-    fn message() -> Message {
-        Message {
-            topic: message::text("a"),
-            payload: Bytes::from_static(b"x"),
-            qos: QoS::AtLeastOnce,
-            retain: false,
-            properties: PublishProperties::default(),
-        }
-    }
-
     pub(in crate::session) fn item(sequence: u64) -> Item {
-        let body = Some(message::encode(&message()));
+        let body = Some(message::encode(&message::sample()));
         Item {
             sequence: InboxSeq::new(sequence),
             qos: QoS::AtLeastOnce,

@@ -45,7 +45,8 @@ impl Payloads {
     /// Charges the node for a message that was decoded for one receiver. If an equal large payload waits already, the message
     /// gets that one, and only the rest is charged.
     pub(super) fn charge(&self, message: &mut Message) {
-        // The first payload keeps the rest of its message too, for receivers whose backlogs do not show that.
+        // A shared payload keeps the topic and properties of its first message in memory. The backlogs of other receivers do not count
+        // those, so they must be small.
         let rest = message::size(message) - message.payload.len();
         if message.payload.len() < LARGE || rest > LARGE {
             return message::charge(message, &self.budget);

@@ -17,13 +17,13 @@ use crate::session::{Full, packet_of};
 const MAX_WINDOW: u16 = 128;
 /// Bytes of unacknowledged deliveries above which no further one is sent, as for a durable session.
 const WINDOW_BYTES: usize = 1 << 20;
-/// Most waiting messages that are no burst.
+/// Waiting messages that the queue always takes.
 const QUEUE_MESSAGES: usize = 1000;
-/// Most bytes of waiting messages that are no burst; one message of any size is none.
+/// Bytes of waiting messages that the queue always takes. An empty queue takes one message of any size.
 const QUEUE_BYTES: usize = 1 << 20;
 /// Time between two checks of a burst, in which the client has to acknowledge a message.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Longest time for which a burst is held. A client that is too slow for good must not keep the room from others.
+/// Longest time for which a burst is held. A client that stays too slow must not keep the room from others.
 const BURST_TIMEOUT: Duration = Duration::from_mins(10);
 /// Bytes of the largest unacknowledged message for which the client gets one more second: 64 kbit/s.
 const SLOW_LINK_BYTES: usize = 8 << 10;
@@ -164,31 +164,19 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use covey_codec::QoS;
-    use covey_codec::packet::PublishProperties;
     use covey_mqtt::session::Message;
 
     use super::*;
+    use crate::publish::message::sample;
     use crate::session::PACKET_IDS;
 
-    fn message() -> Message {
-        Message {
-            topic: message::text("a"),
-            payload: Bytes::from_static(b"x"),
-            qos: QoS::AtLeastOnce,
-            retain: false,
-            properties: PublishProperties::default(),
-        }
-    }
-
     fn waiting() -> Delivery {
-        Delivery::new(message(), vec![])
+        Delivery::new(sample(), vec![])
     }
 
     #[test]
     fn a_transient_queue_is_bounded_and_keeps_to_the_window() {
-        let mut transient = holding(QUEUE_MESSAGES, &message());
+        let mut transient = holding(QUEUE_MESSAGES, &sample());
         assert!(transient.pump().is_empty());
         assert!(transient.acknowledge(packet_of(1).unwrap()));
         assert_eq!(transient.pump().len(), 1);
@@ -208,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_burst_is_kept_while_the_client_acknowledges_or_is_not_read() {
-        let mut queue = holding(2 * QUEUE_MESSAGES, &message());
+        let mut queue = holding(2 * QUEUE_MESSAGES, &sample());
         assert_eq!([queue.watch_burst(), queue.watch_burst()], [Some(PATIENCE), None]);
         assert!(queue.acknowledge(packet_of(1).unwrap()));
         assert_eq!(queue.check_burst(PATIENCE, false), Ok(Some(PATIENCE)));
@@ -219,20 +207,20 @@ mod tests {
 
     #[test]
     fn no_burst_is_kept_for_more_than_ten_minutes() {
-        let mut queue = holding(2 * QUEUE_MESSAGES, &message());
+        let mut queue = holding(2 * QUEUE_MESSAGES, &sample());
         assert!(queue.acknowledge(packet_of(1).unwrap()));
         assert_eq!(queue.check_burst(Duration::from_mins(10), true), Err(Full));
     }
 
     #[test]
     fn a_large_message_has_time_to_cross_a_slow_link() {
-        let mut queue = holding(5, &Message { payload: vec![0; 256 << 10].into(), ..message() });
+        let mut queue = holding(5, &Message { payload: vec![0; 256 << 10].into(), ..sample() });
         assert_eq!(queue.watch_burst(), Some(Duration::from_secs(34)));
     }
 
     #[test]
     fn a_burst_that_is_over_leaves_no_check_and_no_capacity() {
-        let mut queue = holding(20_000, &message());
+        let mut queue = holding(20_000, &sample());
         queue.watch_burst().unwrap();
         while let Some(packet) = queue.unacknowledged.keys().next().copied() {
             queue.acknowledge(packet);
@@ -244,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_transient_queue_is_bounded_in_bytes_of_all_kinds() {
-        let mut large = message();
+        let mut large = sample();
         let text = message::text(&"x".repeat(50_000));
         large.properties.user_properties = vec![(text.clone(), text); 2];
         let mut transient = Queue::new(MAX_WINDOW);
