@@ -301,6 +301,7 @@ fn faults(page: &Page, pages: &[Page], facts: &Facts) -> Vec<String> {
         }
         found.extend(wrong.into_iter().map(|wrong| format!("{}:{}: {wrong}", page.path, piece.line)));
     }
+    found.extend(page.broken_rows.iter().map(|line| format!("{}:{line}: the row does not fit its table", page.path)));
     for (line, target) in page.links.iter().filter(|(_, target)| !target.contains("://")) {
         let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
         let path = if file.is_empty() { page.path.clone() } else { resolve(&page.path, file) };
@@ -393,7 +394,7 @@ fn every_condition_and_every_field_has_its_page() -> Result<()> {
 }
 
 /// One false claim of each kind. `docs/runbook/x.md` is checked like a page of the runbook.
-const PLANTED: [(&str, &str); 21] = [
+const PLANTED: [(&str, &str); 23] = [
     ("docs/x.md", "`Router::teleport`"),
     ("docs/x.md", "`the queue was emptied by hand`"),
     ("docs/x.md", "`... is damaged beyond hope`"),
@@ -411,6 +412,8 @@ const PLANTED: [(&str, &str); 21] = [
     ("docs/x.md", "`a_test_that_is_not_there`"),
     ("docs/x.md", "[x](operations.md#nothing)"),
     ("docs/x.md", "`TestNothing`"),
+    ("docs/x.md", "| a |\n| b | c |"),
+    ("docs/x.md", "| a |\n| b | c"),
     ("docs/runbook/x.md", "`kubectl logs x | grep -i queue_full`"),
     ("docs/runbook/x.md", "panel \"Nothing\""),
     ("docs/runbook/x.md", "AclChangeLost means"),

@@ -23,7 +23,7 @@ pub(crate) struct Piece {
 }
 
 /// A parsed page.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Page {
     /// Path from the root of the repository.
     pub(crate) path: String,
@@ -32,6 +32,8 @@ pub(crate) struct Page {
     pub(crate) links: Vec<(usize, String)>,
     /// Anchors of the headings, as GitHub generates them.
     pub(crate) anchors: Vec<String>,
+    /// Lines of the table rows that are not closed, or do not have the cells of their first row.
+    pub(crate) broken_rows: Vec<usize>,
 }
 
 /// Headings of sections about planned things.
@@ -39,11 +41,16 @@ const PLANNED: [&str; 2] = ["Not yet", "Not there yet"];
 
 impl Page {
     pub(crate) fn parse(path: &str, text: &str) -> Self {
-        let mut page = Self { path: path.to_owned(), pieces: Vec::new(), links: Vec::new(), anchors: Vec::new() };
-        let (mut fenced, mut planned) = (false, None);
+        let mut page = Self { path: path.to_owned(), ..Self::default() };
+        let (mut fenced, mut planned, mut borders) = (false, None, None);
         // A span may continue on the next line, so lines are collected until the paragraph ends.
         let mut paragraph: Vec<(usize, &str)> = Vec::new();
         for (line, text) in (1..).zip(text.lines()) {
+            let of_row = (!fenced && text.starts_with('|')).then(|| text.replace("\\|", "").matches('|').count());
+            borders = of_row.map(|own| borders.unwrap_or(own));
+            if of_row.is_some() && (of_row != borders || !text.ends_with('|')) {
+                page.broken_rows.push(line);
+            }
             if text.trim_start().starts_with("```") {
                 page.paragraph(&mut paragraph, planned.is_some());
                 fenced = !fenced;
