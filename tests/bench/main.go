@@ -144,6 +144,11 @@ func withBroker(parent string, start starter, use func(*running)) error {
 	return b.stop()
 }
 
+// selects returns whether a case is to run. The drain needs the messages of the fill.
+func (o options) selects(s scenario) bool {
+	return o.cases.MatchString(s.name) || (s.name == caseFill && o.cases.MatchString(caseDrain))
+}
+
 func (o options) measure(all *table, broker string, b *running) {
 	if o.cases.MatchString(caseMemory) || o.cases.MatchString(caseIdle) {
 		memory, share, err := idle(b, o.connections)
@@ -151,7 +156,7 @@ func (o options) measure(all *table, broker string, b *running) {
 		all.add(broker, caseIdle, 0, outcome{Rate: share * 100}, err)
 	}
 	for _, s := range scenarios {
-		if !o.cases.MatchString(s.name) || !s.suits(broker) {
+		if !o.selects(s) || !s.suits(broker) {
 			continue
 		}
 		result, err := b.accounted(func() (outcome, error) { return s.run(b, o.duration) })

@@ -32,7 +32,7 @@ func (o options) measurePaired(directory string) ([]string, error) {
 
 func (o options) measurePair(all *table, pair []candidate, brokers [2]*running) {
 	for _, s := range scenarios {
-		if !o.cases.MatchString(s.name) {
+		if !o.selects(s) {
 			continue
 		}
 		var results [2]outcome
