@@ -36,7 +36,7 @@ struct Committed {
     routed: oneshot::Sender<Routed>,
     permit: Permit,
     /// Payload of a QoS 0 message, which has its charge. The connection is charged for the others.
-    _charged: Option<Bytes>,
+    charged: Option<Bytes>,
 }
 
 /// The publishes that have left the queue and are not routed yet.
@@ -46,31 +46,33 @@ struct Commits {
     running: FuturesOrdered<BoxFuture<'static, Option<Committed>>>,
     /// Time of routing. Most publishes need no commit, so nothing else makes their task yield.
     turn: Turn,
-    /// True if one of them may have QoS 2.
-    has_qos2: bool,
     /// True if one of them may wait for the reservation of its packet id, or fail for the lack of it.
     has_unreserved: bool,
+    /// Number of those at QoS 0. A publish counts from the moment that it leaves the queue.
+    qos_0: usize,
 }
 
 impl NodeSession {
     /// Routes the waiting publishes until there are none, the epoch ends, the next one must not overtake a refused one, or the
     /// connection ends while they wait for room, a lease or receipts.
     pub(super) async fn route_queued(self) {
-        if self.route_while_leased().await.is_none() {
+        let mut commits = Commits::default();
+        if self.route_while_leased(&mut commits).await.is_none() {
             // Nothing else tells of their loss: the client sends the others again.
-            (0..self.queue.lock().count_qos_0()).for_each(|_| self.context.observer.dropped_unrouted());
+            let lost = commits.qos_0 + self.queue.lock().count_qos_0();
+            (0..lost).for_each(|_| self.context.observer.dropped_unrouted());
         }
     }
 
     /// Returns `None` if publishes are left.
-    async fn route_while_leased(&self) -> Option<()> {
-        let mut commits = Commits::default();
+    async fn route_while_leased(&self, commits: &mut Commits) -> Option<()> {
         loop {
             let next = if commits.running.len() < MAX_TOGETHER { self.queue.lock().pop() } else { None };
             if let Some(mut publish) = next {
+                commits.qos_0 += usize::from(publish.message.qos == QoS::AtMostOnce);
                 let is_alone = publish.is_alone();
-                if is_alone || self.depends_on_qos2(&publish, &commits) {
-                    self.route_all(&mut commits).await?;
+                if is_alone || self.depends_on_qos2(&publish, commits) {
+                    self.route_all(commits).await?;
                 }
                 if let Some(subscribed) = &publish.subscribed {
                     // The SUBSCRIBE may outlive the connection. A publish that went on waiting would follow those of the next one.
@@ -80,20 +82,20 @@ impl NodeSession {
                         () = self.local.events.closed() => {}
                     }
                 }
-                let Some(permit) = self.until_due(&mut publish, &mut commits).await? else {
+                let Some(permit) = self.until_due(&mut publish, commits).await? else {
+                    commits.qos_0 -= usize::from(publish.message.qos == QoS::AtMostOnce);
                     self.queue.lock().put_back(publish);
                     // Those before it may be stored already, and then subscribers have to get them too.
-                    self.route_all(&mut commits).await;
+                    self.route_all(commits).await;
                     return None;
                 };
-                commits.has_qos2 |= publish.reservation.is_some();
                 commits.has_unreserved |= publish.reservation.as_ref().is_some_and(Reservation::is_in_doubt);
                 commits.running.push_back(self.commit(publish, permit));
                 if is_alone {
-                    self.route_all(&mut commits).await?;
+                    self.route_all(commits).await?;
                 }
             } else if let Some(committed) = commits.running.next().await {
-                self.route_committed(committed?, &mut commits.turn).await?;
+                self.route_committed(committed?, commits).await?;
             } else {
                 let_receivers_pass().await;
                 if self.queue.lock().end() {
@@ -104,11 +106,10 @@ impl NodeSession {
     }
 
     /// Returns whether a retained message must not be stored before the running commits are done: a shard may hold one of them up, or the
-    /// former message of its topic is among them and either may be [refused](super::retaining::Retaining::refused).
+    /// former message of its topic is among them and may be [refused](super::retaining::Retaining::refused).
     fn depends_on_qos2(&self, publish: &QueuedPublish, commits: &Commits) -> bool {
-        let has_qos2 = commits.has_qos2 || publish.reservation.is_some();
-        let is_storing = || self.queue.lock().retaining.is_storing(&publish.message.topic);
-        publish.message.retain && (commits.has_unreserved || (has_qos2 && is_storing()))
+        let may_refuse = || self.queue.lock().retaining.may_refuse(&publish.message.topic);
+        publish.message.retain && (commits.has_unreserved || may_refuse())
     }
 
     /// Waits for the packet id of a retained publish, which is stored under its exactly-once key. The publishes before it are routed meanwhile.
@@ -117,7 +118,7 @@ impl NodeSession {
             tokio::select! {
                 biased;
                 () = reservation.settle() => return Some(()),
-                Some(committed) = commits.running.next() => self.route_committed(committed?, &mut commits.turn).await?,
+                Some(committed) = commits.running.next() => self.route_committed(committed?, commits).await?,
             }
         }
     }
@@ -170,7 +171,7 @@ impl NodeSession {
             tokio::select! {
                 biased;
                 _ = self.until_ended() => break,
-                committed = commits.running.next() => self.route_committed(committed??, &mut commits.turn).await?,
+                committed = commits.running.next() => self.route_committed(committed??, commits).await?,
             }
         }
         let receipts = self.queue.lock().retaining.receipts(topic);
@@ -181,7 +182,7 @@ impl NodeSession {
                 _ = &mut receipts => return Some(true),
                 has_disconnected = self.until_ended() => return Some(has_disconnected),
                 // The publishes between the two do not wait for these receipts.
-                Some(committed) = commits.running.next() => self.route_committed(committed?, &mut commits.turn).await?,
+                Some(committed) = commits.running.next() => self.route_committed(committed?, commits).await?,
             }
             // Routing can wait for the lease. Receipts that have come since do not show that they came before the end.
             if self.queue.lock().retaining.has_disconnected == Some(false) {
@@ -223,19 +224,20 @@ impl NodeSession {
 
     async fn route_all(&self, commits: &mut Commits) -> Option<()> {
         while let Some(committed) = commits.running.next().await {
-            self.route_committed(committed?, &mut commits.turn).await?;
+            self.route_committed(committed?, commits).await?;
         }
-        (commits.has_qos2, commits.has_unreserved) = (false, false);
+        commits.has_unreserved = false;
         Some(())
     }
 
     /// Routes a publish and answers its sender.
-    async fn route_committed(&self, committed: Committed, turn: &mut Turn) -> Option<()> {
+    async fn route_committed(&self, committed: Committed, commits: &mut Commits) -> Option<()> {
         let mut fill = Fill::Window;
         let routed = match committed.publish {
             Ok((publication, attempt, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
-                match turn.run(|| self.context.router.route(&publication, attempt, fill, self.local.epoch)).await {
+                let route = || self.context.router.route(&publication, attempt, fill, self.local.epoch);
+                match commits.turn.run(route).await {
                     Ok(pending) => {
                         let mut pending = pending.under(committed.permit);
                         if attempt == Attempt::Repeated {
@@ -258,6 +260,7 @@ impl NodeSession {
             },
             Err(routed) => routed,
         };
+        commits.qos_0 -= usize::from(committed.charged.is_some());
         reply(committed.routed, routed);
         Some(())
     }
@@ -295,14 +298,14 @@ impl NodeSession {
         let QueuedPublish { message, mut reservation, routed, mut write, .. } = publish;
         let (mut publication, mut retaining) = (message::publication(&message, &self.local.client), None);
         let refusal = if self.is_refusal_final() { Refusal::Final } else { Refusal::Temporary };
+        // A durable session of MQTT 3.1.1 keeps the packet id of a refused QoS 2 publish, and sends the message again.
+        let is_retried = refusal == Refusal::Temporary && matches!(reservation, Some(Reservation::Answered(_)));
         if message.retain && write.is_none() {
-            retaining = Some(RetainingGuard::new(&self.queue, &message.topic));
+            retaining = Some(RetainingGuard::new(&self.queue, &message.topic, is_retried));
             if let Some(Ok(_)) = self.on_reserved(reservation.as_ref(), &mut publication) {
                 write = Some(self.store(&message, &publication, refusal));
             }
         }
-        // A durable session of MQTT 3.1.1 keeps the packet id of a refused QoS 2 publish, and sends the message again.
-        let is_retried = refusal == Refusal::Temporary && matches!(reservation, Some(Reservation::Answered(_)));
         let (session, charged) = (self.clone(), (message.qos == QoS::AtMostOnce).then_some(message.payload));
         Box::pin(async move {
             if let Some(reservation) = &mut reservation {
@@ -316,7 +319,7 @@ impl NodeSession {
                 session.queue.lock().retaining.refused.insert(publication.topic.clone());
             }
             let publish = attempt.map(|attempt| (publication, attempt, retaining));
-            Some(Committed { publish, routed, permit, _charged: charged })
+            Some(Committed { publish, routed, permit, charged })
         })
     }
 

@@ -20,8 +20,7 @@ pub(super) type Receipts = Shared<BoxFuture<'static, Option<Published>>>;
 /// The last unanswered retained publish of each topic. The connection bounds their number and their bytes.
 #[derive(Debug, Default)]
 pub(super) struct Retaining {
-    /// By topic: the number of the publish, and its receipts once it is routed.
-    topics: BTreeMap<Arc<str>, (u64, Option<Receipts>)>,
+    topics: BTreeMap<Arc<str>, Last>,
     /// Topics of refused QoS 2 publishes that the client will send again, on its next connection. Such a retry would replace a later
     /// publish, whose own retry is not stored again. The first refusal that is answered ends this connection.
     pub(super) refused: BTreeSet<Box<str>>,
@@ -33,10 +32,25 @@ pub(super) struct Retaining {
     pub(super) has_disconnected: Option<bool>,
 }
 
+/// The last publish of a topic.
+#[derive(Debug)]
+struct Last {
+    number: u64,
+    /// `None` until it is routed.
+    receipts: Option<Receipts>,
+    /// True if its client sends it again after a refusal.
+    is_retried: bool,
+}
+
 impl Retaining {
     /// Returns whether the topic has such a publish that is not routed yet.
     pub(super) fn is_storing(&self, topic: &str) -> bool {
-        self.topics.get(topic).is_some_and(|(_, receipts)| receipts.is_none())
+        self.topics.get(topic).is_some_and(|last| last.receipts.is_none())
+    }
+
+    /// Returns whether the publish that is being stored may still add the topic to [`refused`](Self::refused).
+    pub(super) fn may_refuse(&self, topic: &str) -> bool {
+        self.topics.get(topic).is_some_and(|last| last.receipts.is_none() && last.is_retried)
     }
 
     /// Returns whether any retained publish is being stored, or is stored and not routed yet.
@@ -46,7 +60,7 @@ impl Retaining {
 
     /// Returns the receipts of the topic's publish; `None` if there is none, or if it is not routed yet.
     pub(super) fn receipts(&self, topic: &str) -> Option<Receipts> {
-        self.topics.get(topic)?.1.clone()
+        self.topics.get(topic)?.receipts.clone()
     }
 }
 
@@ -60,13 +74,13 @@ pub(super) struct RetainingGuard {
 }
 
 impl RetainingGuard {
-    /// Notes a publish that is about to be stored.
-    pub(super) fn new(queue: &Arc<Mutex<PublishQueue>>, topic: &str) -> Self {
+    /// Notes a publish that is about to be stored, and whether its client sends it again after a refusal.
+    pub(super) fn new(queue: &Arc<Mutex<PublishQueue>>, topic: &str, is_retried: bool) -> Self {
         let topic = Arc::<str>::from(topic);
         let retaining = &mut queue.lock().retaining;
         retaining.last += 1;
         retaining.unrouted += 1;
-        retaining.topics.insert(topic.clone(), (retaining.last, None));
+        retaining.topics.insert(topic.clone(), Last { number: retaining.last, receipts: None, is_retried });
         Self { queue: queue.clone(), topic, number: retaining.last, is_routed: false }
     }
 
@@ -75,8 +89,8 @@ impl RetainingGuard {
         let receipts = pending.outcome().boxed().shared();
         let retaining = &mut self.queue.lock().retaining;
         retaining.unrouted -= usize::from(!std::mem::replace(&mut self.is_routed, true));
-        if let Some((_, known)) = retaining.topics.get_mut(&self.topic).filter(|(number, _)| *number == self.number) {
-            *known = Some(receipts.clone());
+        if let Some(last) = retaining.topics.get_mut(&self.topic).filter(|last| last.number == self.number) {
+            last.receipts = Some(receipts.clone());
         }
         receipts
     }
@@ -86,7 +100,7 @@ impl Drop for RetainingGuard {
     fn drop(&mut self) {
         let Retaining { topics, unrouted, .. } = &mut self.queue.lock().retaining;
         *unrouted -= usize::from(!self.is_routed);
-        if topics.get(&self.topic).is_some_and(|(number, _)| *number == self.number) {
+        if topics.get(&self.topic).is_some_and(|last| last.number == self.number) {
             topics.remove(&self.topic);
         }
     }
@@ -99,7 +113,7 @@ mod tests {
     #[test]
     fn a_publish_counts_as_unrouted_whatever_happens_to_the_others_of_its_topic() {
         let queue = Arc::default();
-        let [mut routed, waiting, refused] = [(); 3].map(|()| RetainingGuard::new(&queue, "a"));
+        let [mut routed, waiting, refused] = [(); 3].map(|()| RetainingGuard::new(&queue, "a", false));
         drop((routed.share(PendingAck::default()), refused, routed));
         assert!(queue.lock().retaining.has_unrouted());
         drop(waiting);
@@ -109,10 +123,10 @@ mod tests {
     #[test]
     fn a_late_answer_does_not_forget_the_next_publish_of_the_topic() {
         let queue = Arc::default();
-        let mut first = RetainingGuard::new(&queue, "a");
+        let mut first = RetainingGuard::new(&queue, "a", false);
         drop(first.share(PendingAck::default()));
         assert!(queue.lock().retaining.receipts("a").is_some());
-        let second = RetainingGuard::new(&queue, "a");
+        let second = RetainingGuard::new(&queue, "a", false);
         drop(first);
         assert!(queue.lock().retaining.is_storing("a"));
         drop(second);
@@ -122,7 +136,7 @@ mod tests {
     #[test]
     fn a_publish_that_is_routed_does_not_hide_a_later_one_of_its_topic() {
         let queue = Arc::default();
-        let [mut first, _second] = [(); 2].map(|()| RetainingGuard::new(&queue, "a"));
+        let [mut first, _second] = [(); 2].map(|()| RetainingGuard::new(&queue, "a", false));
         drop((first.share(PendingAck::default()), first));
         assert!(queue.lock().retaining.is_storing("a"));
     }

@@ -79,3 +79,39 @@ async fn a_qos_2_publish_that_did_not_fit_is_refused_again_and_does_not_replace_
 async fn with_mqtt_3_1_1_no_publish_of_its_topic_overtakes_a_retained_one_that_did_not_fit() {
     assert_eq!(repeat_behind_a_refusal(ProtocolVersion::V311).await, Published::NoMatchingSubscribers);
 }
+
+/// Bytes of a payload that does not fit, and whose commit still overlaps with others.
+const TOO_LARGE: usize = 12_000;
+
+fn exactly_once(payload: &str) -> Message {
+    Message { qos: QoS::ExactlyOnce, ..retained("state", payload) }
+}
+
+#[tokio::test]
+async fn a_refusal_with_mqtt_3_1_1_stops_qos_1_to_its_topic_but_nothing_before_that() {
+    let cluster = single_node_with(|config| config.mqtt.max_retained_bytes = 10_000).await;
+    for is_answered in [false, true] {
+        let old = ConnectRequest { version: ProtocolVersion::V311, ..request(&is_answered.to_string(), 600) };
+        let device = cluster.admit(0, old).await;
+        let refused = device.session.publish(exactly_once(&"x".repeat(TOO_LARGE)), PacketId::new(1));
+        if is_answered {
+            assert_eq!(within("the refusal", refused).await, Published::QuotaExceeded);
+        }
+        let [other, _held] = ["other", "state"].map(|topic| device.session.publish(retained(topic, "on"), None));
+        assert_eq!(within("PUBACK", other).await, Published::NoMatchingSubscribers);
+        disconnect(&device.session).await;
+        assert_eq!(cluster.node(0).retained_size().0, 1);
+    }
+}
+
+#[tokio::test]
+async fn a_transient_session_goes_on_after_a_refusal_and_stores_no_repetition() {
+    let cluster = single_node_with(|config| config.mqtt.max_retained_bytes = 10_000).await;
+    let mut device = cluster.admit(0, ConnectRequest { version: ProtocolVersion::V311, ..request("device", 0) }).await;
+    let large = "x".repeat(TOO_LARGE);
+    let answers = [(&*large, 1), ("old", 2), ("new", 3), ("old", 2)]
+        .map(|(payload, packet)| device.session.publish(exactly_once(payload), PacketId::new(packet)));
+    assert_eq!(within("the answers", join_all(answers)).await[0], Published::QuotaExceeded);
+    subscribe(&device.session, filter("state")).await;
+    assert_eq!(take(&mut device).await, "new");
+}

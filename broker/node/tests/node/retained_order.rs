@@ -431,3 +431,46 @@ async fn retained_publishes_at_qos_2_to_different_topics_share_their_commits() {
         assert!(applied(&cluster, 0) < before + 10, "{} entries", applied(&cluster, 0) - before);
     }
 }
+
+#[tokio::test]
+async fn qos_2_does_not_make_a_retained_publish_of_a_transient_session_follow_its_next_connection() {
+    let (cluster, _, mut subscribers) = Box::pin(start()).await;
+    for (round, unrelated, own) in [(3, PacketId::new(1), None), (4, None, PacketId::new(1))] {
+        place_leaders(&cluster).await;
+        let former = cluster.admit(2, request("device", 0)).await;
+        let send = |message: Message, packet: Option<PacketId>| {
+            let qos = if packet.is_some() { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
+            former.session.publish(Message { qos, ..message }, packet)
+        };
+        cluster.links().cut_calls(2, 0);
+        drop((send(message("other", "0"), unrelated), send(retained(STATE, 1), None)));
+        let old = send(retained(STATE, 2), own);
+        former.session.end(Ended { drop_will: false, expiry: None });
+        let mut next = None;
+        heal_after(&cluster, async { next = Some(cluster.admit(2, request("device", 0)).await) }).await;
+        // On one thread, nothing has crossed the link yet.
+        let new = next.as_ref().unwrap().session.publish(retained(STATE, round), None);
+        within("the answers", join_all([old, new])).await;
+        subscribe_all(&subscribers, of_round(STATE, round)).await;
+        expect_retained(&mut subscribers, round).await;
+    }
+}
+
+/// On one thread, all publishes wait before the shard answers.
+#[tokio::test]
+async fn behind_a_packet_id_that_is_not_reserved_nothing_is_stored_and_qos_0_is_counted() {
+    let cluster = one_shard::single_node().await;
+    for retain in [false, true] {
+        let former = cluster.admit(0, request("device", 600)).await;
+        let next = cluster.admit(0, request("device", 600)).await;
+        let stale = Message { qos: QoS::ExactlyOnce, retain, ..message("first", "0") };
+        drop(former.session.publish(stale, PacketId::new(1)));
+        former.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message("plain", "0") });
+        burst(&former, 1..=2);
+        until("the queue is given up", || cluster.counts.unrouted.load(Ordering::Relaxed) > 0).await;
+        // The writes of a client id are committed in order.
+        write(&next, "last", 0).await;
+        assert_eq!(cluster.node(0).retained_size().0, 1);
+        assert_eq!(cluster.counts.unrouted.swap(0, Ordering::Relaxed), 3);
+    }
+}
