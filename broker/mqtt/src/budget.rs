@@ -73,6 +73,11 @@ impl Budget {
         self.0.used.load(Relaxed)
     }
 
+    /// Returns the percentage of the limit that is charged.
+    pub fn percent_used(&self) -> usize {
+        self.used() / (self.0.limit / 100).max(1)
+    }
+
     /// Returns whether more than the limit is charged.
     pub fn is_exceeded(&self) -> bool {
         self.used() > self.0.limit

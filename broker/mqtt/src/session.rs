@@ -122,6 +122,8 @@ pub enum Event {
     Deliver(Box<Delivery>),
     /// Send PUBREL again for a QoS 2 message whose PUBREC was committed on an earlier connection ([MQTT-4.4.0-1]).
     Release(PacketId),
+    /// Report when the stream has taken all earlier deliveries, so that the connection holds none of them.
+    Flush(oneshot::Sender<()>),
     /// End the connection, which no longer owns the session. MQTT 5 clients get DISCONNECT with the reason.
     Close(Close),
     /// Report the filters of the session, each with the QoS that was requested on this connection.

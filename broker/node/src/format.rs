@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::lease::{Grant, Renewal, Report, Verdict};
-use crate::shard::{FromShard, HeldMember, HeldSession, Item, SharedDelivery, ToShard};
+use crate::shard::{Flush, FromShard, HeldMember, HeldSession, Item, SharedDelivery, ToShard};
 use crate::transient::{FromTransient, Numbered, ToTransient};
 
 const NODE: NodeId = NodeId::new(0x0123_4567_89ab_cdef);
@@ -50,6 +50,10 @@ fn frames_between_nodes_keep_their_bytes() {
 
 fn held() -> HeldSession {
     HeldSession { client: "client".into(), owner: OwnerEpoch::new(1000), window: 1001 }
+}
+
+fn flush() -> Flush {
+    Flush { inbox: 1059, client: "client".into(), owner: OwnerEpoch::new(1060) }
 }
 
 fn once() -> Once {
@@ -98,6 +102,8 @@ fn to_shard(samples: &mut Samples) {
     let close =
         ToShard::CloseMember { share: "$share/g/a".into(), client: "client".into(), owner: OwnerEpoch::new(1055) };
     samples.add("ToShard.CloseMember", &close);
+    samples.add("ToShard.Flushed", &ToShard::Flushed(flush()));
+    samples.add("ToShard.Throttle", &ToShard::Throttle(true));
 }
 
 fn from_shard(samples: &mut Samples) {
@@ -144,6 +150,7 @@ fn from_shard(samples: &mut Samples) {
     samples.add("FromShard.Qos0", &qos0);
     samples.add("FromShard.Lost", &FromShard::Lost { client: "client".into(), owner: OwnerEpoch::new(1029) });
     samples.add("FromShard.DeliverShared", &FromShard::DeliverShared(shared));
+    samples.add("FromShard.Flush", &FromShard::Flush(flush()));
 }
 
 fn leases(samples: &mut Samples) {

@@ -8,9 +8,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use covey_codec::{PacketId, QoS};
+use tokio::sync::oneshot;
 
 use super::close::Ending;
 use crate::session::Delivery;
+
+/// Most unanswered flushes. A session has one, and one for each of its 64 shares. Each further join or leader can add one.
+const MAX_FLUSHES: usize = 128;
 
 /// Progress of one delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +25,14 @@ enum Stage {
     Received,
 }
 
+/// What keeps its order while the client is at its receive maximum.
+#[derive(Debug)]
+pub(super) enum Outgoing {
+    Delivery(Box<Delivery>),
+    /// See [`Event::Flush`](crate::session::Event::Flush).
+    Flush(oneshot::Sender<()>),
+}
+
 /// Deliveries above QoS 0 whose last acknowledgement is missing, and those that wait until the client may receive more.
 ///
 /// The session's own messages and those of each shared subscription come from several shards, and each of them keeps to the
@@ -29,8 +41,10 @@ enum Stage {
 pub(super) struct Deliveries {
     /// Progress of each delivery that was sent.
     stages: BTreeMap<PacketId, Stage>,
-    /// Deliveries that were not sent, oldest first.
-    waiting: VecDeque<Box<Delivery>>,
+    /// Deliveries that were not sent, and the flushes behind them, oldest first.
+    waiting: VecDeque<Outgoing>,
+    /// Flushes, each with the bytes of the output that have to be written first.
+    flushes: Vec<(usize, oneshot::Sender<()>)>,
     /// Receive Maximum of the client ([MQTT-3.3.4-9]).
     receive_maximum: u16,
     /// True if the session was resumed, so that it may have deliveries of an earlier connection.
@@ -39,21 +53,44 @@ pub(super) struct Deliveries {
 
 impl Deliveries {
     pub(super) fn new(receive_maximum: u16, is_resumed: bool) -> Self {
-        Self { stages: BTreeMap::new(), waiting: VecDeque::new(), receive_maximum, is_resumed }
+        Self { stages: BTreeMap::new(), waiting: VecDeque::new(), flushes: Vec::new(), receive_maximum, is_resumed }
     }
 
-    /// Returns the delivery if it may be sent now. Otherwise it is kept for [`next`](Self::next).
-    pub(super) fn admit(&mut self, delivery: Box<Delivery>) -> Option<Box<Delivery>> {
-        if delivery.message.qos == QoS::AtMostOnce || (self.waiting.is_empty() && self.has_room()) {
-            return Some(delivery);
+    /// Returns its argument if that may be sent now. Otherwise it is kept for [`next`](Self::next).
+    pub(super) fn admit(&mut self, outgoing: Outgoing) -> Option<Outgoing> {
+        let is_qos0 = matches!(&outgoing, Outgoing::Delivery(delivery) if delivery.message.qos == QoS::AtMostOnce);
+        if is_qos0 || (self.waiting.is_empty() && self.has_room_for(&outgoing)) {
+            return Some(outgoing);
         }
-        self.waiting.push_back(delivery);
+        self.waiting.push_back(outgoing);
         None
     }
 
-    /// Takes the oldest kept delivery, if the client may receive it now.
-    pub(super) fn next(&mut self) -> Option<Box<Delivery>> {
-        if self.has_room() { self.waiting.pop_front() } else { None }
+    /// Takes the oldest of what was kept, if that may be sent now.
+    pub(super) fn next(&mut self) -> Option<Outgoing> {
+        if self.has_room_for(self.waiting.front()?) { self.waiting.pop_front() } else { None }
+    }
+
+    /// Returns whether a further flush may be kept.
+    pub(super) fn may_keep_flush(&self) -> bool {
+        let waiting = self.waiting.iter().filter(|outgoing| matches!(outgoing, Outgoing::Flush(_)));
+        self.flushes.len() + waiting.count() < MAX_FLUSHES
+    }
+
+    /// Answers a flush when this many further bytes are written.
+    pub(super) fn flush_after(&mut self, bytes: usize, written: oneshot::Sender<()>) {
+        self.flushes.push((bytes, written));
+        self.note_written(0);
+    }
+
+    /// Answers the flushes that have waited for no more than these bytes.
+    pub(super) fn note_written(&mut self, bytes: usize) {
+        self.flushes.iter_mut().for_each(|(left, _)| *left = left.saturating_sub(bytes));
+        for (_, written) in self.flushes.extract_if(.., |(left, _)| *left == 0) {
+            // Fails if the node no longer waits for it.
+            written.send(()).ok();
+        }
+        self.flushes.shrink_to_fit();
     }
 
     pub(super) fn has_unacknowledged(&self) -> bool {
@@ -66,8 +103,8 @@ impl Deliveries {
         !self.is_resumed || self.stages.contains_key(&id)
     }
 
-    fn has_room(&self) -> bool {
-        self.stages.len() < usize::from(self.receive_maximum)
+    fn has_room_for(&self, outgoing: &Outgoing) -> bool {
+        matches!(outgoing, Outgoing::Flush(_)) || self.stages.len() < usize::from(self.receive_maximum)
     }
 
     /// Records a sent PUBLISH above QoS 0.

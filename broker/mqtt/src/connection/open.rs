@@ -375,13 +375,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.gather().await?;
         }
         offer(io, &mut self.output).await?;
-        match self.output.take_sent() {
-            0 => {}
-            sent => {
-                self.memory.note_progress(sent);
-                self.context.observer.bytes_sent(sent);
-            }
-        }
+        self.note_written();
         self.watch_held_publishes();
         self.charge_memory()?;
         Ok(has_more)

@@ -10,12 +10,13 @@ use tokio::time::Instant;
 
 use super::aliases::Alias;
 use super::close::{Closed, Ending};
+use super::deliveries::Outgoing;
 use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
 use super::replies::Reply;
 use super::wire::Unsent;
 use crate::budget::ALLOWANCE;
-use crate::session::{Delivery, Event, Session, Sessions};
+use crate::session::{Close, Delivery, Event, Session, Sessions};
 
 /// Most events of the session that are handled in one turn.
 const EVENTS_PER_TURN: usize = 256;
@@ -67,9 +68,12 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_event(&mut self, event: Event) -> Result<(), Ending> {
         match event {
             Event::Deliver(delivery) => {
-                if let Some(delivery) = self.deliveries.admit(delivery) {
-                    self.deliver(*delivery);
-                }
+                self.send_in_order(Outgoing::Delivery(delivery));
+                Ok(())
+            }
+            Event::Flush(_) if !self.deliveries.may_keep_flush() => Err(Close::QueueFull.into()),
+            Event::Flush(written) => {
+                self.send_in_order(Outgoing::Flush(written));
                 Ok(())
             }
             Event::Release(packet_id) => {
@@ -148,8 +152,35 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     /// Sends the kept deliveries that the client's receive maximum allows.
     pub(super) fn deliver_waiting(&mut self) {
-        while let Some(delivery) = self.deliveries.next() {
-            self.deliver(*delivery);
+        while let Some(outgoing) = self.deliveries.next() {
+            self.send_now(outgoing);
+        }
+    }
+
+    fn send_in_order(&mut self, outgoing: Outgoing) {
+        if let Some(outgoing) = self.deliveries.admit(outgoing) {
+            self.send_now(outgoing);
+        }
+    }
+
+    fn send_now(&mut self, outgoing: Outgoing) {
+        match outgoing {
+            Outgoing::Delivery(delivery) => self.deliver(*delivery),
+            Outgoing::Flush(written) => {
+                // Bytes that were written before must not count for this flush.
+                self.note_written();
+                self.deliveries.flush_after(self.output.len(), written);
+            }
+        }
+    }
+
+    /// Counts the bytes that the stream has taken since the last call.
+    pub(super) fn note_written(&mut self) {
+        let bytes = self.output.take_sent();
+        if bytes > 0 {
+            self.memory.note_progress(bytes);
+            self.context.observer.bytes_sent(bytes);
+            self.deliveries.note_written(bytes);
         }
     }
 

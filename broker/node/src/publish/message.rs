@@ -11,7 +11,7 @@ use covey_mqtt::session::Message;
 /// Largest stored message in bytes, larger than any `maxPacketSize`.
 const MAX_ENCODED: usize = 32 << 20;
 /// Bytes that a decoded message is charged besides its texts and payload.
-const MESSAGE_OVERHEAD: usize = 256;
+pub(crate) const MESSAGE_OVERHEAD: usize = 256;
 const USER_PROPERTY_OVERHEAD: usize = size_of::<(MqttStr, MqttStr)>();
 
 /// Encodes topic, payload and properties. QoS and flags are not part of the body.

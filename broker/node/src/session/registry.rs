@@ -10,16 +10,17 @@ use covey_core::shard::{Once, Publication};
 use covey_core::subscriptions::{Match, Matches};
 use covey_core::topic::{Name, SplitName};
 use covey_mqtt::budget::{Backlog, Budget};
-use covey_mqtt::session::{Close, Delivery, Message};
+use covey_mqtt::session::{Close, Delivery, Event, Message};
 use covey_types::{ConnectionId, InboxSeq, OwnerEpoch};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use super::local::{LocalSession, SessionState, Surveyed};
 use super::payloads::Payloads;
 use super::seen::Seen;
 use crate::Observer;
 use crate::publish::{RetainedMessages, message};
-use crate::shard::{Acknowledgement, DeliverySink, FromShard, SharedDelivery};
+use crate::shard::{Acknowledgement, DeliverySink, Flush, FromShard, SharedDelivery};
 use crate::transient::Filters;
 
 /// Number of locks over which the exactly-once keys are spread, so that threads seldom wait for each other.
@@ -321,7 +322,18 @@ impl DeliverySink for Registry {
             FromShard::Attached
             | FromShard::Answer { .. }
             | FromShard::Enqueued { .. }
+            | FromShard::Flush(_)
             | FromShard::DeliverShared(_) => None,
+        }
+    }
+
+    fn percent_used(&self) -> usize {
+        self.budget.percent_used()
+    }
+
+    fn on_flush(&self, flush: &Flush, written: oneshot::Sender<()>) {
+        if let Some(session) = self.find(&flush.client, flush.owner) {
+            session.send(vec![Event::Flush(written)]);
         }
     }
 

@@ -19,4 +19,4 @@ pub(super) use leader::{Leader, LeaderContext, Memory, StoredBodies};
 pub(super) use link::{Inbound, LeaderEnd, Link, LinkId, LinkSender};
 #[cfg(test)]
 pub(super) use wire::HeldMember;
-pub(super) use wire::{Acknowledgement, FromShard, HeldSession, Item, SharedDelivery, ToShard};
+pub(super) use wire::{Acknowledgement, Flush, FromShard, HeldSession, Item, SharedDelivery, ToShard};

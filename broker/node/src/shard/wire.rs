@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use covey_codec::QoS;
-use covey_core::shard::{Enqueue, Operation, Outcome, Publication, Qos0Receivers, ShareId};
+use covey_core::shard::{Enqueue, Operation, Outcome, Publication, Qos0Receivers, SessionId, ShareId};
 use covey_types::{InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +47,10 @@ pub(crate) enum ToShard {
     /// An [`Enqueue`](Self::Enqueue) that is sent for the first time: the leader also hands the message to those that have
     /// subscribed at QoS 0. Below format level 3 that takes a frame [`Qos0`](Self::Qos0).
     Publish(Enqueue),
+    /// The node holds none of the deliveries before this [`FromShard::Flush`] any more. Sent once, over the link that brought it.
+    Flushed(Flush),
+    /// Whether the node is short of memory, so that receivers get smaller portions. Sent at each change; a link begins with `false`.
+    Throttle(bool),
 }
 
 impl ToShard {
@@ -111,11 +115,25 @@ pub(crate) enum FromShard {
     Lost { client: Box<str>, owner: OwnerEpoch },
     /// Messages of a share for one of its members.
     DeliverShared(SharedDelivery),
+    /// Asks for [`ToShard::Flushed`] when the connection has written the earlier deliveries to its socket. One that ends first
+    /// gets no answer.
+    Flush(Flush),
 }
 
 impl FromShard {
     /// Operations of the node wait for the log. It is the answer to no call, so each version takes it as a heartbeat.
     pub(crate) const STILL_WAITING: Self = Self::Answer { id: 0, outcome: Outcome::Done };
+}
+
+/// A receiver whose deliveries are paused until its node has passed on the earlier ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Flush {
+    /// Number of the session or of the share.
+    pub inbox: SessionId,
+    /// Client id.
+    pub client: Box<str>,
+    /// Owner epoch of its connection.
+    pub owner: OwnerEpoch,
 }
 
 /// Messages of a share for one of its members.

@@ -117,6 +117,7 @@ impl Client {
                         }
                     }
                     Some(Event::Release(packet)) => self.pubcomp(packet),
+                    Some(Event::Flush(written)) => written.send(()).unwrap_or_default(),
                     Some(Event::Survey(_)) => {}
                     Some(Event::Close(_)) | None => self.connected = None,
                 }

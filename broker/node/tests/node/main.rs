@@ -7,6 +7,7 @@ mod broadcasts;
 mod busy;
 mod client;
 mod failover;
+mod flow;
 mod formation;
 mod full_queue;
 mod hello;

@@ -176,7 +176,7 @@ async fn a_transient_session_that_overruns_ends_with_its_will() {
             Event::Deliver(_) => delivered += 1,
             Event::Close(why) => break why,
             Event::Release(_) => panic!("no delivery was answered with PUBREC"),
-            Event::Survey(_) => panic!("there is no survey"),
+            Event::Survey(_) | Event::Flush(_) => panic!("there is no survey, and no shard"),
         }
     };
     assert_eq!((why, delivered), (Close::QueueFull, 100));

@@ -464,9 +464,12 @@ pub(crate) fn filter(filter: &str) -> Subscription {
 
 /// Waits for the next delivery. After the death of a node, a lease that has lapsed takes more than 10 s to return.
 pub(crate) async fn delivery<S>(connected: &mut Connected<S>) -> Delivery {
-    match within("a delivery", connected.events.recv()).await.expect("the session was closed") {
-        Event::Deliver(delivery) => *delivery,
-        other => panic!("{other:?}"),
+    loop {
+        match within("a delivery", connected.events.recv()).await.expect("the session was closed") {
+            Event::Deliver(delivery) => return *delivery,
+            Event::Flush(written) => written.send(()).unwrap_or_default(),
+            other => panic!("{other:?}"),
+        }
     }
 }
 

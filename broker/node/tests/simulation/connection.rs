@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::history::{ConnectionId, Event, Received, count, record};
 use crate::machine::Machine;
 use crate::scheduler::{TICK, now};
-use crate::{ballast, timers};
+use crate::{ballast, subscription_limit, timers};
 
 /// Interval at which the lease is read after a [`FromNode::Goodbye`]. An epoch ends only after seconds without a lease.
 const LEASE_LOOK: Duration = Duration::from_millis(500);
@@ -145,9 +145,8 @@ async fn serve(
         tokio::select! {
             // Deliveries first: an answer then shows that the client has what the node had for it before the request.
             biased;
-            event = events.recv() => match event.and_then(|event| packet_of(event, &mut unacknowledged)) {
-                Some(packet) => drop(out.send(packet)),
-                None => break,
+            event = events.recv() => if event.and_then(|event| pass_on(event, &mut unacknowledged, &out)).is_none() {
+                break;
             },
             () = draining.cancelled() => break,
             Some(packet) = publishes.next() => answer(packet),
@@ -210,21 +209,25 @@ async fn say_goodbye(
     }
 }
 
-/// Returns `None` if the event ends the connection. `unacknowledged` has the packet ids of its deliveries.
-fn packet_of(event: session::Event, unacknowledged: &mut BTreeSet<u16>) -> Option<FromNode> {
+/// Sends the packet of an event. Returns `None` if the event ends the connection. `unacknowledged` has the packet ids of its deliveries.
+fn pass_on(event: session::Event, unacknowledged: &mut BTreeSet<u16>, out: &UnboundedSender<FromNode>) -> Option<()> {
     if let session::Event::Deliver(delivery) = &event {
         unacknowledged.extend(delivery.packet_id.map(PacketId::get));
     }
     match event {
-        session::Event::Deliver(delivery) => Some(FromNode::Publish(Received {
+        session::Event::Deliver(delivery) => drop(out.send(FromNode::Publish(Received {
             message: str::from_utf8(&delivery.message.payload).unwrap().parse().unwrap(),
             topic: delivery.message.topic.to_string(),
             packet: delivery.packet_id.map_or(0, PacketId::get),
             qos: delivery.message.qos,
             dup: delivery.dup,
             retain: delivery.message.retain,
-        })),
-        session::Event::Release(packet) => Some(FromNode::Pubrel(packet.get())),
+        }))),
+        session::Event::Release(packet) => drop(out.send(FromNode::Pubrel(packet.get()))),
+        session::Event::Flush(written) => {
+            count(subscription_limit::FLUSHES);
+            written.send(()).ok();
+        }
         session::Event::Survey(_) => unreachable!("nobody reviews access"),
         session::Event::Close(reason) => {
             count(match reason {
@@ -233,9 +236,10 @@ fn packet_of(event: session::Event, unacknowledged: &mut BTreeSet<u16>) -> Optio
                 Close::QueueFull if unacknowledged.len() > HOARDED => "workers that held too many messages",
                 other => panic!("a connection was closed: {other:?}"),
             });
-            None
+            return None;
         }
     }
+    Some(())
 }
 
 /// Passes a packet to the session and returns its answer, if it has one.

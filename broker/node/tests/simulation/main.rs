@@ -78,6 +78,7 @@ const EXPECTED: &[&str] = &[
     retained_limit::REFUSED,
     subscription_limit::REFUSED,
     subscription_limit::REFUSED_SHARES,
+    subscription_limit::FLUSHES,
     departure::DEPARTURES,
     "refusals of repeated publishes",
     "delayed wills",

@@ -12,10 +12,12 @@ use covey_tests::crowd::allow_many_sockets;
 use covey_tests::local::{Local, free_port};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
-use super::folder;
+use super::faults::durable;
 use super::memory::{memory, resident};
+use super::{Folder, folder};
 
 /// A broker whose connections may hold 32 MiB.
 const MANIFEST: &str = "
@@ -24,6 +26,7 @@ kind: MqttCluster
 metadata: {name: prod}
 spec:
   replicas: 1
+  sessions: {expiryWhenUnset: 30m}
   resources: {requests: {memory: 256Mi}, limits: {memory: 256Mi}}
   mqtt: {maxRetainedBytes: 1Mi}
   acl: {anonymous: true, anonymousRules: [{allow: [Publish, Subscribe], topics: ['#']}]}
@@ -93,13 +96,18 @@ async fn begun(address: &str, name: &str) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Starts a broker, lets this many clients attack it, and checks its memory and that another client is served.
-async fn survives(clients: usize, attack: impl AsyncFn(&str, &str) -> Result<TcpStream>) -> Result<()> {
+async fn broker() -> Result<(Folder, Local)> {
     allow_many_sockets()?;
     let folder = folder().await?;
     let file = folder.path().join("cluster.yaml");
     std::fs::write(&file, MANIFEST)?;
     let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    Ok((folder, local))
+}
+
+/// Starts a broker, lets this many clients attack it, and checks its memory and that another client is served.
+async fn survives(clients: usize, attack: impl AsyncFn(&str, &str) -> Result<TcpStream>) -> Result<()> {
+    let (_folder, local) = broker().await?;
     let (address, pid) = (local.address(0), local.pid(0)?);
     let (mut other, _) = Client::admitted(&address, &Options::nobody("other")).await?;
     other.subscribe("other").await?;
@@ -132,4 +140,39 @@ async fn many_clients_that_finish_no_packet_cannot_fill_the_memory() -> Result<(
 #[tokio::test]
 async fn one_byte_keeps_no_large_buffer() -> Result<()> {
     survives(1200, begun).await
+}
+
+/// Their windows together are six times the budget (docs/adr/0060-flow-control.md).
+#[tokio::test]
+async fn a_fleet_that_returns_to_long_queues_and_reads_late_is_not_closed() -> Result<()> {
+    const WINDOW: usize = 128;
+    let (_folder, local) = broker().await?;
+    let connect = async |number| Client::admitted(&local.address(0), &durable(&format!("device-{number}"))).await;
+    let fleet = 1..=400;
+    for number in fleet.clone() {
+        let (mut device, _) = connect(number).await?;
+        device.subscribe("jobs").await?;
+        device.leave().await?;
+    }
+    let (mut publisher, _) = connect(0).await?;
+    for number in 0..WINDOW {
+        ensure!(publisher.publish("jobs", &format!("{number:04000}")).await? == ReasonCode::Success);
+    }
+    let mut readers = JoinSet::new();
+    for number in fleet {
+        let (mut device, _) = connect(number).await?;
+        readers.spawn(async move {
+            // Longer than a client may be behind above the budget.
+            sleep(Duration::from_secs(4)).await;
+            for number in 0..WINDOW {
+                let job = device.delivery(Duration::from_secs(30)).await?.context("a job is missing")?;
+                ensure!(job.payload.ends_with(format!("{number:04}").as_bytes()), "job {number} is out of order");
+            }
+            Ok(())
+        });
+    }
+    let failures: Vec<_> = readers.join_all().await.into_iter().filter_map(Result::err).collect();
+    ensure!(failures.is_empty(), "{} devices failed: {:?}", failures.len(), failures.first());
+    drop(publisher);
+    local.stop().await
 }

@@ -8,6 +8,7 @@ mod deliver;
 mod end;
 mod exchanges;
 mod fake;
+mod flush;
 mod handshake;
 mod hints;
 mod listener;

@@ -4,6 +4,7 @@
 //! Invariant: an `Enqueue` with a number is sent to every new leader until its outcome is known or the epoch is over.
 
 mod claim_turns;
+mod flow;
 mod members;
 mod serve;
 
@@ -28,7 +29,7 @@ use self::claim_turns::{ClaimTurns, Turn};
 use self::members::Members;
 use self::serve::Search;
 use super::link::{Link, LinkSender};
-use super::wire::{Acknowledgement, FromShard, HeldSession, SharedDelivery, ToShard};
+use super::wire::{Acknowledgement, Flush, FromShard, HeldSession, SharedDelivery, ToShard};
 use crate::membership::FormatLevel;
 use crate::publish::Attempt;
 use crate::publish::message::with_retained_index;
@@ -46,6 +47,12 @@ pub(crate) trait DeliverySink: Send + Sync + 'static {
 
     /// Sends messages of a share to the member's client. Returns those that cannot be decoded.
     fn on_shared(&self, delivery: &SharedDelivery) -> Vec<InboxSeq>;
+
+    /// Tells `written` when the connection has written its deliveries so far. Drops it if the connection ends first.
+    fn on_flush(&self, flush: &Flush, written: oneshot::Sender<()>);
+
+    /// Returns the percentage of their budget that the connections of the node hold.
+    fn percent_used(&self) -> usize;
 
     /// Counts a QoS 0 message that was dropped because the receivers here lag.
     fn on_overrun(&self);

@@ -10,9 +10,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
 
+use super::flow::Flow;
 use super::{DeliverySink, ShardClient, ShardDialer, State};
 use crate::channel::reply;
 use crate::intake::Intake;
+use crate::membership::FormatLevel;
 use crate::shard::late_ends::LateEnds;
 use crate::shard::link::{Link, LinkSender};
 use crate::shard::wire::{FromShard, SharedDelivery, ToShard};
@@ -91,20 +93,26 @@ impl ShardClient {
             return;
         }
         self.state.lock().waiting = None;
+        let (flow, answering) = Flow::new(link.to.clone());
         tokio::select! {
             biased;
             () = stale.cancelled() => {}
             () = self.until_stuck() => warn!(shard = self.shard.get(), "no answer from the shard's leader; reopening the link"),
-            () = self.receive(link, epoch, sink) => {}
+            () = answering => {}
+            () = self.receive(link, epoch, flow, sink) => {}
         }
     }
 
     /// Handles the frames of the leader until the link ends or must be reopened.
-    async fn receive(&self, Link { to, mut from }: Link, epoch: NodeEpoch, sink: &impl DeliverySink) {
+    async fn receive(&self, Link { to, mut from }: Link, epoch: NodeEpoch, mut flow: Flow, sink: &impl DeliverySink) {
         let mut intake = Intake::default();
         while let Some(frame) = intake.next(&mut from).await {
+            let is_delivery = matches!(frame, FromShard::Deliver { .. } | FromShard::DeliverShared(_));
+            if is_delivery && self.format_level.is_at_least(FormatLevel::FLUSHES) {
+                flow.report_memory(sink.percent_used(), &to);
+            }
             let is_qos0 = matches!(frame, FromShard::Qos0 { .. });
-            let work = || self.on_frame(frame, epoch, &to, sink);
+            let work = || self.on_frame(frame, epoch, &to, &flow, sink);
             if is_qos0 {
                 if intake.handle_qos0(work).await.is_none() {
                     sink.on_overrun();
@@ -123,12 +131,20 @@ impl ShardClient {
     }
 
     /// Handles a frame of the leader. Returns `false` if the link must be reopened.
-    fn on_frame(&self, frame: FromShard, epoch: NodeEpoch, link: &LinkSender, sink: &impl DeliverySink) -> bool {
+    fn on_frame(
+        &self,
+        frame: FromShard,
+        epoch: NodeEpoch,
+        link: &LinkSender,
+        flow: &Flow,
+        sink: &impl DeliverySink,
+    ) -> bool {
         match frame {
             FromShard::Attached => self.attached(epoch, link),
             FromShard::Answer { id, outcome } => self.answer(id, outcome),
             FromShard::Enqueued { number, outcome } => return self.enqueued(epoch, number, outcome),
             FromShard::DeliverShared(delivery) => self.deliver_shared(&delivery, sink),
+            FromShard::Flush(flush) => flow.begin_flush(flush, sink),
             event => sink.on_shard(event).into_iter().for_each(|again| self.acknowledge(again)),
         }
         true

@@ -52,6 +52,12 @@ impl ShardDialer for SlowLeader {
 }
 
 impl DeliverySink for SlowLeader {
+    fn on_flush(&self, _: &Flush, _: oneshot::Sender<()>) {}
+
+    fn percent_used(&self) -> usize {
+        0
+    }
+
     fn on_shard(&self, _: FromShard) -> Option<Acknowledgement> {
         None
     }
@@ -164,6 +170,12 @@ impl ShardDialer for CostlyFrames {
 }
 
 impl DeliverySink for CostlyFrames {
+    fn on_flush(&self, _: &Flush, _: oneshot::Sender<()>) {}
+
+    fn percent_used(&self) -> usize {
+        0
+    }
+
     fn on_shard(&self, _: FromShard) -> Option<Acknowledgement> {
         std::thread::sleep(Duration::from_millis(3));
         self.1.fetch_add(1, Ordering::Relaxed);
@@ -205,6 +217,12 @@ impl ShardDialer for Crowded {
 }
 
 impl DeliverySink for Crowded {
+    fn on_flush(&self, _: &Flush, _: oneshot::Sender<()>) {}
+
+    fn percent_used(&self) -> usize {
+        0
+    }
+
     fn on_shard(&self, _: FromShard) -> Option<Acknowledgement> {
         self.backlog.report_crowding();
         self.counts.lock().0 += 1;

@@ -14,7 +14,7 @@ use super::{Leader, LinkState, Term, drop_link, note_acknowledged, send, send_al
 use crate::membership::FormatLevel;
 use crate::publish::message::split_retained_index;
 use crate::shard::link::LinkId;
-use crate::shard::wire::{Acknowledgement, FromShard, HeldSession, ToShard};
+use crate::shard::wire::{Acknowledgement, Flush, FromShard, HeldSession, ToShard};
 use crate::window;
 
 impl Leader {
@@ -50,7 +50,16 @@ impl Leader {
             ToShard::Acknowledge { client, owner, sequences } => {
                 self.on_acknowledge(term, Acknowledgement { client, owner, sequences });
             }
-            ToShard::OpenMember(held) => term.shares.open(link, held, &self.replica.state.lock()),
+            ToShard::Flushed(flush) => self.on_flushed(term, &flush),
+            ToShard::Throttle(is_on) => {
+                if let Some(state) = term.links.get(&link) {
+                    state.pool.set_throttled(is_on);
+                }
+            }
+            ToShard::OpenMember(held) => {
+                let Some(LinkState { pool, .. }) = term.links.get(&link) else { return };
+                term.shares.open(link, pool, held, &self.replica.state.lock());
+            }
             ToShard::CloseMember { share, client, owner } => {
                 term.shares.close(&share, &client, owner, &self.replica.state.lock());
             }
@@ -139,12 +148,28 @@ impl Leader {
         send_all(term, output);
     }
 
+    /// Continues the deliveries of a session or a share that have waited for a flush.
+    fn on_flushed(&self, term: &mut Term, flush: &Flush) {
+        term.shares.on_flushed(flush);
+        let output = {
+            let state = self.replica.state.lock();
+            let output = term.deliveries.on_flushed(flush, &state);
+            if term.readings.is_reading(&flush.client) {
+                self.wake_readings(term, &state, flush.inbox);
+            }
+            output
+        };
+        note_acknowledged(term);
+        send_all(term, output);
+    }
+
     /// Starts deliveries to a session's holder.
     fn open(&self, term: &mut Term, link: LinkId, held: HeldSession) {
+        let Some(LinkState { pool, .. }) = term.links.get(&link) else { return };
         let (client, owner) = (held.client.clone(), held.owner);
         let (awaiting, output) = {
             let state = self.replica.state.lock();
-            (state.awaiting(&client, owner), term.deliveries.open(link, held, &state))
+            (state.awaiting(&client, owner), term.deliveries.open(link, pool, held, &state))
         };
         // Retained messages that an earlier leader or connection did not deliver.
         if !awaiting.is_empty() {

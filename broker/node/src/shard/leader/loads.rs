@@ -87,18 +87,18 @@ impl Unloaded {
         self.skipped.remove(&id);
     }
 
-    /// Returns a load for the next inboxes. `wanted` returns the next messages of one and the room of its receivers; `None` if it
-    /// is gone or has to wait for something else.
+    /// Returns a load for the next inboxes. `wanted` returns the next messages of one and the room of its receivers, given the
+    /// bytes of the load so far; `None` if it is gone or has to wait for something else.
     pub(super) fn select<S: Iterator<Item = Slot>>(
         &mut self,
         state: &ShardState,
-        mut wanted: impl FnMut(SessionId) -> Option<(S, Room)>,
+        mut wanted: impl FnMut(SessionId, usize) -> Option<(S, Room)>,
     ) -> Load {
         let (mut load, mut bytes) = (Load::default(), 0);
         while bytes < LOAD_BYTES
             && let Some((id, skipped)) = self.pop()
         {
-            let Some((slots, mut room)) = wanted(id) else { continue };
+            let Some((slots, mut room)) = wanted(id, bytes) else { continue };
             // The next ones may have expired too, and a client with a small window would need a load for each.
             if skipped > 0 {
                 room = Room { messages: room.messages + 2 * skipped, bytes: LOAD_BYTES };

@@ -12,6 +12,7 @@ use covey_types::{ConnectionId, GroupId, NodeEpoch, NodeId, ShardId};
 use tracing::warn;
 
 use super::batch::Waiter;
+use super::flow::Pool;
 use super::{Leader, Term};
 use crate::membership::{FormatLevel, has_replica};
 use crate::memory_use::MemoryUse;
@@ -57,6 +58,11 @@ impl Memory {
         let part = self.budget / self.shards();
         let total = || self.replicas.iter().map(|replica| replica.state.lock().key_bytes()).sum::<u64>();
         if own > part && total() > self.budget { part.min(MAX_KEY_BYTES) } else { MAX_KEY_BYTES }
+    }
+
+    /// Returns a pool for the deliveries of one shard to one node. That node is taken to have the same budget.
+    pub(super) fn pool(&self, format_level: FormatLevel) -> Pool {
+        Pool::new(usize::try_from(self.budget).unwrap_or(usize::MAX), self.replicas.len(), format_level)
     }
 
     /// Returns the most bytes of the wills of one shard.

@@ -8,6 +8,7 @@ mod commit;
 mod context;
 mod delivery;
 mod expiry;
+mod flow;
 mod frames;
 mod loads;
 mod memory;
@@ -40,6 +41,7 @@ use audit::Audit;
 use batch::Batch;
 use delivery::{Deliveries, Output};
 use expiry::Expiry;
+use flow::Pool;
 use loads::Loads;
 use memory::Limits;
 use qos0::HeldCopies;
@@ -149,6 +151,8 @@ struct LinkState {
     /// Counts what shares hold for the link: messages and long texts that it has not taken, and its
     /// acknowledgements that are not committed. Its members get no messages while this is exceeded.
     share_window: Budget,
+    /// Counts the deliveries that the node may hold for its clients.
+    pool: Pool,
 }
 
 /// The entries that an ended [`Term`] has left in flight.
@@ -280,8 +284,9 @@ impl Leader {
         match inbound {
             Inbound::Opened { link, replies } => {
                 let (qos0_window, share_window) = (window(), window());
-                term.links
-                    .insert(link, LinkState { replies, node: None, early: Vec::new(), qos0_window, share_window });
+                let pool = self.memory.pool(self.format_level.clone());
+                let state = LinkState { replies, node: None, early: Vec::new(), qos0_window, share_window, pool };
+                term.links.insert(link, state);
             }
             Inbound::Closed { link } => {
                 drop_link(term, link);

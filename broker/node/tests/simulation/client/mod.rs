@@ -78,6 +78,8 @@ pub(crate) struct Client {
     pub(crate) burst: usize,
     /// Bytes to which it pads a payload with leading zeros. It chooses anew for each message.
     pub(crate) payload_bytes: RangeInclusive<usize>,
+    /// Bytes of the correlation data of its messages. Unlike a long payload, they are no reason for a refusal.
+    pub(crate) padding: usize,
     /// Delay of its wills.
     pub(crate) will_delay: Duration,
     connection: Option<Connection>,
@@ -129,6 +131,7 @@ impl Client {
             version: ProtocolVersion::V5,
             burst: 1,
             payload_bytes: 0..=0,
+            padding: 0,
             will_delay: Duration::ZERO,
             connection: None,
             session: None,

@@ -100,6 +100,7 @@ impl Client {
         let mut message = message(id, &topic, self.qos, retain);
         let width = rand::random_range(self.payload_bytes.clone());
         message.payload = format!("{id:0width$}").into();
+        message.properties.correlation_data = (self.padding > 0).then(|| vec![0; self.padding].into());
         record(Event::Published { message: id, topic, retain });
         if self.role == Role::Ticker {
             message.properties.message_expiry_interval = timers::choose_expiry(id);

@@ -2,7 +2,7 @@
 //! continued by acknowledgements. Nothing here is committed; a new leader sends the same messages under the same
 //! sequence numbers.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
 use covey_core::capacity::Shrink as _;
@@ -11,11 +11,12 @@ use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::bodies::{Wait, item};
+use super::flow::{Pool, Unacknowledged};
 use super::loads::{Load, Loaded, Room, Unloaded, has_room_for_load};
 use super::sent::{Sent, SentMessages, awaits_pubrec};
 use crate::session::PACKET_IDS;
 use crate::shard::link::LinkId;
-use crate::shard::wire::{FromShard, HeldSession, Item};
+use crate::shard::wire::{Flush, FromShard, HeldSession, Item};
 use crate::window::window;
 
 /// Most unacknowledged deliveries of one session.
@@ -35,14 +36,12 @@ struct Outgoing {
     client: Box<str>,
     /// Owner epoch of the holder.
     owner: OwnerEpoch,
-    /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`]; 0 once the connection has ended.
-    window: usize,
+    /// Most unacknowledged deliveries, 1 to [`MAX_WINDOW`], and their bytes; 0 once the connection has ended.
+    window: Room,
     /// Sequence number from which the next delivery is taken.
     next: InboxSeq,
-    /// Bytes of each unacknowledged delivery, by sequence number.
-    unacknowledged: BTreeMap<InboxSeq, usize>,
-    /// Sum of the bytes in `unacknowledged`.
-    bytes: usize,
+    /// Deliveries that count in the window.
+    unacknowledged: Unacknowledged,
     /// QoS 2 messages that were delivered as if a former leader or link had sent them. At most [`MAX_WINDOW`] can have begun.
     inherited: u16,
     /// QoS 2 messages before `next` whose PUBREC or removal may not be committed, oldest first.
@@ -61,9 +60,7 @@ impl Outgoing {
     /// Returns whether the window has room for a delivery of this message.
     fn has_room(&self, sequence: InboxSeq, session: &Session) -> bool {
         // Packet ids repeat after `PACKET_IDS` sequence numbers. A new leader would send the head again under its id.
-        self.unacknowledged.len() < self.window
-            && self.bytes < MAX_UNACKNOWLEDGED_BYTES
-            && sequence.since(session.inbox.head()) < PACKET_IDS
+        self.unacknowledged.has_room(self.window) && sequence.since(session.inbox.head()) < PACKET_IDS
     }
 
     /// Notes that it waits for another attempt. Returns `false` if it did so before.
@@ -71,10 +68,12 @@ impl Outgoing {
         !std::mem::replace(&mut self.is_postponed, true)
     }
 
-    /// Returns what is left of the window.
-    fn room(&self) -> Room {
-        let messages = self.window.saturating_sub(self.unacknowledged.len());
-        Room { messages, bytes: MAX_UNACKNOWLEDGED_BYTES.saturating_sub(self.bytes) }
+    /// Returns the frame of these deliveries, and the flush that has to follow them.
+    fn frames(&self, inbox: SessionId, items: Vec<Item>, needs_flush: bool) -> Vec<Output> {
+        let Self { link, ref client, owner, .. } = *self;
+        let mut frames = vec![(link, FromShard::Deliver { client: client.clone(), owner, items })];
+        frames.extend(needs_flush.then(|| (link, FromShard::Flush(Flush { inbox, client: client.clone(), owner }))));
+        frames
     }
 
     /// Returns whether the next QoS 2 message may be sent. A new leader completes only the first [`MAX_WINDOW`] of the inbox that have
@@ -143,7 +142,7 @@ impl Deliveries {
 
     /// Starts deliveries to a holder. The returned frames are its first deliveries, or `Lost` if it no longer holds
     /// the session.
-    pub(super) fn open(&mut self, link: LinkId, held: HeldSession, state: &ShardState) -> Vec<Output> {
+    pub(super) fn open(&mut self, link: LinkId, pool: &Pool, held: HeldSession, state: &ShardState) -> Vec<Output> {
         let Some((id, session)) = state.session_of(&held.client) else {
             return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
         };
@@ -159,10 +158,9 @@ impl Deliveries {
                     link,
                     client: held.client,
                     owner: held.owner,
-                    window: usize::from(held.window.clamp(1, MAX_WINDOW)),
+                    window: Room { messages: held.window.clamp(1, MAX_WINDOW).into(), bytes: MAX_UNACKNOWLEDGED_BYTES },
                     next: session.inbox.head(),
-                    unacknowledged: BTreeMap::new(),
-                    bytes: 0,
+                    unacknowledged: Unacknowledged::new(pool.clone()),
                     inherited: 0,
                     unreceived: Vec::new(),
                     read_window: self.read_windows.entry(link).or_insert_with(window).clone(),
@@ -188,7 +186,7 @@ impl Deliveries {
     pub(super) fn stop(&mut self, client: &str, owner: OwnerEpoch, state: &ShardState) {
         let outgoing = state.session_of(client).and_then(|(id, _)| self.sessions.get_mut(&id));
         if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.owner == owner) {
-            outgoing.window = 0;
+            outgoing.window = Room::default();
         }
     }
 
@@ -227,13 +225,14 @@ impl Deliveries {
 
     /// Returns a load for the next sessions that wait. Those whose link has no room for it are postponed.
     pub(super) fn select(&mut self, state: &ShardState) -> Load {
-        self.unloaded.select(state, |id| {
+        self.unloaded.select(state, |id, planned| {
             let (outgoing, session) = (self.sessions.get_mut(&id)?, state.session(id)?);
             if !has_room_for_load(&outgoing.read_window) {
                 self.postponed.extend(outgoing.postpone().then_some(id));
                 return None;
             }
-            Some((session.inbox.from(outgoing.next).map(|(_, slot)| slot), outgoing.room()))
+            let room = outgoing.unacknowledged.room(outgoing.window, planned);
+            Some((session.inbox.from(outgoing.next).map(|(_, slot)| slot), room))
         })
     }
 
@@ -259,11 +258,19 @@ impl Deliveries {
         let id = state.session_of(&client).map(|(id, _)| id);
         if let Some(outgoing) = id.and_then(|id| self.sessions.get_mut(&id)).filter(|known| known.owner == owner) {
             for sequence in &sequences {
-                outgoing.bytes -= outgoing.unacknowledged.remove(sequence).unwrap_or_default();
+                outgoing.unacknowledged.remove(*sequence);
             }
         }
         self.acknowledged.entry((client, owner)).or_default().extend(sequences);
         id.map(|id| self.pump(id, state)).unwrap_or_default()
+    }
+
+    /// Takes in the answer to a flush, if it is that of a session, and returns the deliveries for which there is room now.
+    pub(super) fn on_flushed(&mut self, flush: &Flush, state: &ShardState) -> Vec<Output> {
+        if let Some(outgoing) = self.sessions.get_mut(&flush.inbox).filter(|known| known.owner == flush.owner) {
+            outgoing.unacknowledged.on_flushed();
+        }
+        self.pump(flush.inbox, state)
     }
 
     /// Returns whether acknowledgements wait to be committed.
@@ -328,7 +335,7 @@ impl Deliveries {
         if outgoing.unreceived.len() > usize::from(MAX_WINDOW) {
             outgoing.forget_received(session);
         }
-        let (mut items, mut expired, mut wait) = (Vec::new(), Vec::new(), None);
+        let (mut items, mut expired, mut wait, mut needs_flush) = (Vec::new(), Vec::new(), None, false);
         for (sequence, slot) in session.inbox.from(outgoing.next) {
             if wait.is_some() || !outgoing.has_room(sequence, session) {
                 break;
@@ -342,8 +349,7 @@ impl Deliveries {
                 Ok(Some(item)) => {
                     outgoing.inherited += u16::from(is_inherited);
                     let size = item.body.as_ref().map_or(0, Bytes::len) + size_of_val(slot.identifiers.as_slice());
-                    outgoing.unacknowledged.insert(sequence, size);
-                    outgoing.bytes += size;
+                    needs_flush |= outgoing.unacknowledged.send(sequence, size);
                     items.push(Item { dup: sent != Sent::No, ..item });
                 }
                 // The message expired.
@@ -373,8 +379,7 @@ impl Deliveries {
             return Vec::new();
         }
         self.sent.note(id, outgoing.next, state);
-        let deliver = FromShard::Deliver { client: outgoing.client.clone(), owner: outgoing.owner, items };
-        vec![(outgoing.link, deliver)]
+        outgoing.frames(id, items, needs_flush)
     }
 }
 

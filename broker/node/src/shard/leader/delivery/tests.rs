@@ -1,5 +1,7 @@
 //! Deliveries to one session, step by step.
 
+use std::collections::BTreeMap;
+
 use covey_codec::QoS;
 use covey_core::shard::{
     Body, Claim, Enqueue, Entry, Limits, Operation, Options, Outcome, Publication, SenderSeq, Subscription,
@@ -67,7 +69,7 @@ impl World {
         let Outcome::Claimed(claimed) = self.apply(Operation::Claim(claim)) else { panic!("it is not claimed") };
         self.owner = claimed.owner;
         let held = HeldSession { client: "c".into(), owner: self.owner, window };
-        items(self.deliveries.open(1, held, &self.state))
+        items(self.deliveries.open(1, &Pool::default(), held, &self.state))
     }
 
     /// Publishes messages and returns what is sent.
@@ -230,7 +232,7 @@ fn an_expired_qos_2_delivery_that_the_current_connection_may_have_begun_is_left_
         world.deliveries.advance(11_000);
         let held = HeldSession { client: "c".into(), owner: world.owner, window: MAX_WINDOW };
         let again: Vec<_> = begun.into_iter().map(|item| Item { dup: false, expiry: Some(0), ..item }).collect();
-        assert_eq!(items(world.deliveries.open(2, held, &world.state)), again);
+        assert_eq!(items(world.deliveries.open(2, &Pool::default(), held, &world.state)), again);
         assert!(!world.deliveries.has_acknowledged());
         assert_eq!(world.acknowledge(&again), []);
         assert_eq!(world.deliveries.take_expired(), 72, "these were behind the window");

@@ -9,9 +9,10 @@ use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::{Handed, Read};
 use crate::shard::leader::bodies::Wait;
+use crate::shard::leader::flow::{Pool, Unacknowledged};
 use crate::shard::leader::loads::Room;
 use crate::shard::link::LinkId;
-use crate::shard::wire::{FromShard, HeldMember, Item, SharedDelivery};
+use crate::shard::wire::{Flush, FromShard, HeldMember, Item, SharedDelivery};
 
 /// Bytes of unacknowledged deliveries, per message of the window, from which on a member gets nothing more.
 const BYTES_PER_MESSAGE: usize = 32 << 10;
@@ -27,12 +28,10 @@ pub(super) struct Taker {
     pub(super) link: LinkId,
     /// Owner epoch of the connection.
     pub(super) owner: OwnerEpoch,
-    /// Most messages that it may have unacknowledged.
-    window: usize,
-    /// Bytes of each unacknowledged message, by sequence number.
-    unacknowledged: BTreeMap<InboxSeq, usize>,
-    /// Sum of the bytes in `unacknowledged`.
-    bytes: usize,
+    /// Most messages and bytes that it may have unacknowledged.
+    window: Room,
+    /// Deliveries that count in the window.
+    unacknowledged: Unacknowledged,
     /// Its ticket in the turn; `None` if it waits for room.
     ticket: Option<u64>,
 }
@@ -81,8 +80,9 @@ impl Handout {
         Self { awaits: Reports::OfAll, ..Self::default() }
     }
 
-    pub(super) fn open(&mut self, link: LinkId, held: HeldMember, id: ShareId, inbox: &Inbox) {
-        let window = usize::from(held.window.max(1));
+    pub(super) fn open(&mut self, link: LinkId, pool: &Pool, held: HeldMember, id: ShareId, inbox: &Inbox) {
+        let messages = usize::from(held.window.max(1));
+        let window = Room { messages, bytes: messages * BYTES_PER_MESSAGE };
         match self.takers.get_mut(&*held.client) {
             Some(known) if known.owner > held.owner => return,
             Some(known) if known.owner == held.owner && known.link == link => {
@@ -92,15 +92,13 @@ impl Handout {
             Some(_) => self.remove(&held.client),
             None => {}
         }
-        let unacknowledged = BTreeMap::new();
-        let mut taker = Taker { link, owner: held.owner, window, unacknowledged, bytes: 0, ticket: None };
+        let unacknowledged = Unacknowledged::new(pool.clone());
+        let mut taker = Taker { link, owner: held.owner, window, unacknowledged, ticket: None };
         // Messages of a former share with the same text have other numbers.
         let reported = if held.number == Some(id) { held.unacknowledged } else { BTreeSet::new() };
         for sequence in reported {
             let Some(slot) = inbox.get(sequence) else { continue };
-            let size = slot.size as usize;
-            taker.unacknowledged.insert(sequence, size);
-            taker.bytes += size;
+            taker.unacknowledged.inherit(sequence, slot.size as usize);
             self.returned.remove(&sequence);
             if sequence >= self.next {
                 self.reported.insert(sequence);
@@ -114,7 +112,7 @@ impl Handout {
     /// Removes a member; what it has not acknowledged is handed out again.
     pub(super) fn remove(&mut self, client: &str) {
         let Some(taker) = self.takers.remove(client) else { return };
-        for sequence in taker.unacknowledged.into_keys() {
+        for sequence in taker.unacknowledged.sequences() {
             if sequence < self.next {
                 self.returned.insert(sequence);
             } else {
@@ -130,8 +128,15 @@ impl Handout {
             self.reported.insert(sequence);
         }
         if let Some(taker) = self.takers.get_mut(client) {
-            taker.bytes -= taker.unacknowledged.remove(&sequence).unwrap_or_default();
+            taker.unacknowledged.remove(sequence);
             self.give_turn(client);
+        }
+    }
+
+    pub(super) fn on_flushed(&mut self, flush: &Flush) {
+        if let Some(taker) = self.takers.get_mut(&*flush.client).filter(|taker| taker.owner == flush.owner) {
+            taker.unacknowledged.on_flushed();
+            self.give_turn(&flush.client);
         }
     }
 
@@ -209,7 +214,7 @@ impl Handout {
     ) -> Option<Wait> {
         // Members behind a link for which a message could not be read.
         let (mut skipped, mut wait) = (Vec::new(), None);
-        let mut deliveries: BTreeMap<Arc<str>, Vec<Item>> = BTreeMap::new();
+        let mut deliveries: BTreeMap<Arc<str>, (Vec<Item>, bool)> = BTreeMap::new();
         while !handed.is_at_limit(id)
             && skipped.len() < SKIPPED_PER_TURN
             && let Some(client) = self.next_with_room(share)
@@ -240,36 +245,37 @@ impl Handout {
             item.retain &= options.retain_as_published;
             item.identifiers = options.identifier.into_iter().collect();
             if let Some(taker) = self.takers.get_mut(&client) {
-                let size = item.body.as_ref().map_or(0, Bytes::len);
                 // It may have the message from before its link was lost.
-                taker.bytes -= taker.unacknowledged.insert(sequence, size).unwrap_or_default();
-                taker.bytes += size;
+                taker.unacknowledged.remove(sequence);
+                let (items, needs_flush) = deliveries.entry(client).or_default();
+                *needs_flush |= taker.unacknowledged.send(sequence, item.body.as_ref().map_or(0, Bytes::len));
+                items.push(item);
             }
             if !self.is_crowded {
                 self.turn.rotate_left(1);
             }
-            deliveries.entry(client).or_default().push(item);
         }
         self.put_back(skipped);
-        for (client, items) in deliveries {
-            let Some(taker) = self.takers.get(&client) else { continue };
-            let (share, client) = (share.text().into(), Box::from(&*client));
-            let delivery = SharedDelivery { share, number: id, client, owner: taker.owner, items };
-            handed.output.push((taker.link, FromShard::DeliverShared(delivery)));
+        for (client, (items, needs_flush)) in deliveries {
+            let Some(&Taker { link, owner, .. }) = self.takers.get(&client) else { continue };
+            let (share, client) = (share.text().into(), Box::<str>::from(&*client));
+            let flush = needs_flush.then(|| FromShard::Flush(Flush { inbox: id, client: client.clone(), owner }));
+            let deliver = FromShard::DeliverShared(SharedDelivery { share, number: id, client, owner, items });
+            handed.output.extend([deliver].into_iter().chain(flush).map(|frame| (link, frame)));
         }
         wait
     }
 
-    /// Returns what is left of the windows of the members in the turn that pass a test.
-    pub(super) fn room(&self, share: &Share, counts: impl Fn(&Taker) -> bool) -> Room {
+    /// Returns what is left of the windows of the members in the turn that pass a test, after `planned` bytes for others.
+    pub(super) fn room(&self, share: &Share, planned: usize, counts: impl Fn(&Taker) -> bool) -> Room {
         let members = self.turn.iter().filter(|(client, _)| share.members.contains_key(&**client));
         let takers = members
             .filter_map(|(client, ticket)| self.takers.get(client).filter(|taker| taker.ticket == Some(*ticket)));
         takers.filter(|taker| taker.has_room() && counts(taker)).take(COUNTED_MEMBERS).fold(
             Room::default(),
-            |sum, taker| Room {
-                messages: sum.messages + taker.window - taker.unacknowledged.len(),
-                bytes: sum.bytes + taker.window * BYTES_PER_MESSAGE - taker.bytes,
+            |sum, taker| {
+                let room = taker.unacknowledged.room(taker.window, planned + sum.bytes);
+                Room { messages: sum.messages + room.messages, bytes: sum.bytes + room.bytes }
             },
         )
     }
@@ -284,6 +290,6 @@ impl Handout {
 
 impl Taker {
     fn has_room(&self) -> bool {
-        self.unacknowledged.len() < self.window && self.bytes < self.window * BYTES_PER_MESSAGE
+        self.unacknowledged.has_room(self.window)
     }
 }

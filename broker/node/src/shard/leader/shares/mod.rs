@@ -20,9 +20,10 @@ use tracing::debug;
 use self::handout::{Handout, Reports};
 use super::bodies::Wait;
 use super::delivery::Output;
+use super::flow::Pool;
 use super::loads::{Load, Loaded, Unloaded, has_room_for_load};
 use crate::shard::link::LinkId;
-use crate::shard::wire::{HeldMember, Item};
+use crate::shard::wire::{Flush, HeldMember, Item};
 
 /// Time that a new leader leaves the nodes for their reports. They find it within a tenth of that.
 const REPORT_TIME: Duration = Duration::from_millis(500);
@@ -30,9 +31,10 @@ const REPORT_TIME: Duration = Duration::from_millis(500);
 const EXPIRED_PER_TURN: usize = 1000;
 
 /// A connection that wants messages of a share. Its report is not kept: it would be out of date by the time of a `Join`.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct Opened {
     link: LinkId,
+    pool: Pool,
     owner: OwnerEpoch,
     window: u16,
 }
@@ -116,24 +118,25 @@ impl Shares {
 
     /// Lets a connection take messages, or changes its window. Does nothing if a later connection of the client is known.
     /// If the client is no member, the connection waits for [`on_join`](Self::on_join).
-    pub(super) fn open(&mut self, link: LinkId, held: HeldMember, state: &ShardState) {
+    pub(super) fn open(&mut self, link: LinkId, pool: &Pool, held: HeldMember, state: &ShardState) {
         let clients = self.opened.entry(held.share.clone()).or_default();
         if clients.get(&held.client).is_none_or(|known| known.owner <= held.owner) {
-            clients.insert(held.client.clone(), Opened { link, owner: held.owner, window: held.window });
+            let opened = Opened { link, pool: pool.clone(), owner: held.owner, window: held.window };
+            clients.insert(held.client.clone(), opened);
         }
-        self.add_taker(link, held, state);
+        self.add_taker(link, pool, held, state);
     }
 
     /// Lets the open connection of a client take messages of a share that it has joined.
     pub(super) fn on_join(&mut self, share: &str, client: &str, state: &ShardState) {
         let opened = self.opened.get(share).and_then(|clients| clients.get(client));
-        let Some(&Opened { link, owner, window }) = opened else { return };
+        let Some(Opened { link, pool, owner, window }) = opened.cloned() else { return };
         let (share, client) = (share.into(), client.into());
         let held = HeldMember { share, client, owner, window, number: None, unacknowledged: BTreeSet::new() };
-        self.add_taker(link, held, state);
+        self.add_taker(link, &pool, held, state);
     }
 
-    fn add_taker(&mut self, link: LinkId, held: HeldMember, state: &ShardState) {
+    fn add_taker(&mut self, link: LinkId, pool: &Pool, held: HeldMember, state: &ShardState) {
         // A member whose epoch has ended stays in the share until it is swept.
         let is_member = |share: &Share| share.members.get(&held.client).is_some_and(|member| !state.is_gone(member));
         let joined = state.share_of(&held.share).filter(|(_, share)| is_member(share));
@@ -146,7 +149,7 @@ impl Shares {
             );
             return;
         };
-        self.handouts.entry(id).or_default().open(link, held, id, &share.inbox);
+        self.handouts.entry(id).or_default().open(link, pool, held, id, &share.inbox);
         self.due.insert(id);
     }
 
@@ -204,6 +207,14 @@ impl Shares {
         }
     }
 
+    /// Notes the answer to a flush, if it is that of a member.
+    pub(super) fn on_flushed(&mut self, flush: &Flush) {
+        if let Some(handout) = self.handouts.get_mut(&flush.inbox) {
+            handout.on_flushed(flush);
+            self.due.insert(flush.inbox);
+        }
+    }
+
     /// Returns whether a connection of the client takes messages of the share.
     pub(super) fn is_connected(&self, id: ShareId, client: &str) -> bool {
         self.handouts.get(&id).is_some_and(|handout| handout.takers.contains_key(client))
@@ -246,9 +257,9 @@ impl Shares {
 
     /// Returns a load for the next shares that wait. Those whose members have no link with room for it are postponed.
     pub(super) fn select<'a>(&mut self, state: &ShardState, window_of: impl Fn(LinkId) -> Option<&'a Budget>) -> Load {
-        self.unloaded.select(state, |id| {
+        self.unloaded.select(state, |id, planned| {
             let (handout, share) = (self.handouts.get(&id)?, state.share(id)?);
-            let room = handout.room(share, |taker| window_of(taker.link).is_some_and(has_room_for_load));
+            let room = handout.room(share, planned, |taker| window_of(taker.link).is_some_and(has_room_for_load));
             if room.messages == 0 {
                 self.postponed.insert(id);
                 return None;

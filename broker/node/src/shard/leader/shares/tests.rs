@@ -78,7 +78,12 @@ impl World {
         let unacknowledged = has.iter().copied().map(InboxSeq::new).collect();
         let (share, client, owner) = (SHARE.into(), client.into(), OwnerEpoch::FIRST);
         let number = Some(self.id());
-        self.shares.open(link, HeldMember { share, client, owner, window, number, unacknowledged }, &self.state);
+        self.shares.open(
+            link,
+            &Pool::default(),
+            HeldMember { share, client, owner, window, number, unacknowledged },
+            &self.state,
+        );
     }
 
     fn acknowledge(&mut self, client: &str, sequence: u64) {
@@ -318,7 +323,12 @@ fn expect_served_in_turn(window: u16) {
     world.publish(9);
     for share in [SHARE, other] {
         let (share, client, unacknowledged) = (share.into(), "one".into(), BTreeSet::new());
-        world.shares.open(1, HeldMember { share, client, owner, window, number: None, unacknowledged }, &world.state);
+        world.shares.open(
+            1,
+            &Pool::default(),
+            HeldMember { share, client, owner, window, number: None, unacknowledged },
+            &world.state,
+        );
     }
     let served = [(); 3].map(|()| {
         let has_room = std::cell::Cell::new(true);
