@@ -7,12 +7,15 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use covey_core::shard::{Body, SessionId, ShardState, Slot};
 use covey_mqtt::budget::Budget;
 use covey_raft::{Fatal, RowReader};
 use covey_types::GroupId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::error;
 
 use super::bodies::{ITEM_BYTES, Wait};
 use super::{Leader, Term, note_acknowledged, send_all};
@@ -20,6 +23,8 @@ use crate::window::WINDOW_BYTES;
 
 /// Bytes from which a load for deliveries takes no further message.
 const LOAD_BYTES: usize = 1 << 20;
+/// Time for which a row may be missing before that is logged, and between two such lines.
+const MISSING_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Returns whether a link takes a whole load. It may exceed the window: the inboxes of a load have had their turn for the link, and
 /// messages from the cache may have filled it since.
@@ -173,6 +178,15 @@ impl Loaded {
 pub(super) struct Loads {
     reads: JoinSet<(Consumer, Loaded)>,
     running: BTreeSet<Consumer>,
+    missing: Option<Missing>,
+}
+
+/// A body whose row is missing in load after load. That is brief unless the row is lost, which stops its inboxes.
+#[derive(Debug)]
+struct Missing {
+    id: u64,
+    first: Instant,
+    last: Instant,
 }
 
 impl Loads {
@@ -187,6 +201,15 @@ impl Loads {
             self.running.insert(consumer);
             self.reads.spawn_blocking(move || (consumer, load.read(|id| bodies.read(id))));
         }
+    }
+
+    /// Watches one missing row at a time. Returns its body id when it has been missing for [`MISSING_PATIENCE`].
+    fn find_lost(&mut self, loaded: &Loaded, now: Instant) -> Option<u64> {
+        self.missing.take_if(|missing| now - missing.last > MISSING_PATIENCE / 3);
+        let is_watched = |id: u64| self.missing.as_ref().is_none_or(|missing| missing.id == id);
+        let (&id, _) = loaded.bodies.iter().find(|(id, body)| body.is_none() && is_watched(**id))?;
+        self.missing.get_or_insert(Missing { id, first: now, last: now }).last = now;
+        self.missing.take_if(|missing| now - missing.first >= MISSING_PATIENCE).map(|missing| missing.id)
     }
 
     /// Waits for a load; `None` if none is running or the runtime is shutting down. Cancelling it loses none.
@@ -218,6 +241,14 @@ impl Leader {
 
     /// Continues with the inboxes that have waited for a load.
     pub(super) fn on_loaded(&self, term: &mut Term, consumer: Consumer, loaded: &Loaded) {
+        if let Some(body) = term.loads.find_lost(loaded, Instant::now()) {
+            error!(
+                shard = self.shard.get(),
+                body,
+                "a queued message is missing in this broker's store and stops its queue; if the other brokers are ready, \
+                 replace this broker's volume (docs/recovery.md)"
+            );
+        }
         match consumer {
             Consumer::Sessions => {
                 let output = term.deliveries.on_loaded(loaded, &self.replica.state.lock());
@@ -234,5 +265,28 @@ impl Leader {
                 term.batch.push_all(expired);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds at which a row counts as lost, if one load in each `step` seconds misses the body of `id_at`.
+    fn reports(step: usize, id_at: impl Fn(u64) -> u64) -> Vec<u64> {
+        let (mut loads, began) = (Loads::default(), Instant::now());
+        let is_reported = |second: &u64| {
+            let loaded = Loaded { inboxes: Vec::new(), bodies: [(id_at(*second), None)].into() };
+            loads.find_lost(&loaded, began + Duration::from_secs(*second)).is_some()
+        };
+        (0..70).step_by(step).filter(is_reported).collect()
+    }
+
+    #[test]
+    fn only_a_row_that_stays_missing_is_reported() {
+        assert_eq!(reports(1, |_| 7), [30, 61]);
+        assert_eq!(reports(1, |second| second.min(1)), [41], "after another one was missing once");
+        assert!(reports(1, |second| second).is_empty());
+        assert!(reports(40, |_| 7).is_empty(), "before it was written, and after it was removed");
     }
 }
