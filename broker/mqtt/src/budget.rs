@@ -68,6 +68,11 @@ impl Budget {
         Self(Arc::new(Counter { limit, used: AtomicUsize::new(0), relieved: Notify::new() }))
     }
 
+    /// Returns the limit in bytes.
+    pub fn limit(&self) -> usize {
+        self.0.limit
+    }
+
     /// Returns the bytes that are charged.
     pub fn used(&self) -> usize {
         self.0.used.load(Relaxed)
@@ -131,6 +136,11 @@ impl Budget {
 }
 
 impl Charge {
+    /// Returns the number of bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Changes the number of bytes.
     pub fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);

@@ -25,7 +25,7 @@ enum Stage {
     Received,
 }
 
-/// What keeps its order while the client is at its receive maximum.
+/// A delivery or a flush. Both wait in one queue while the client is at its receive maximum.
 #[derive(Debug)]
 pub(super) enum Outgoing {
     Delivery(Box<Delivery>),

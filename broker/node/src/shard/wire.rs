@@ -49,7 +49,8 @@ pub(crate) enum ToShard {
     Publish(Enqueue),
     /// The node holds none of the deliveries before this [`FromShard::Flush`] any more. Sent once, over the link that brought it.
     Flushed(Flush),
-    /// Whether the node is short of memory, so that receivers get smaller portions. Sent at each change; a link begins with `false`.
+    /// With `true` the node reports that it is short of memory, and the leader pauses receivers earlier. Sent at each change; a new
+    /// link is not throttled.
     Throttle(bool),
 }
 

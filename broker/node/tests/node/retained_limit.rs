@@ -53,8 +53,7 @@ async fn repeat_behind_a_refusal(version: ProtocolVersion) -> Published {
     let (mut other, large) = (cluster.admitted(0, "other").await, "x".repeat(6000));
     publish(&other.session, retained("filler", &large)).await;
     let connect = async || cluster.admit(0, ConnectRequest { version, ..request("publisher", 600) }).await.session;
-    let [first, second] =
-        [&*large, "second"].map(|payload| Message { qos: QoS::ExactlyOnce, ..retained("state", payload) });
+    let [first, second] = [&*large, "second"].map(exactly_once);
 
     let broken = connect().await;
     drop((broken.publish(first.clone(), PacketId::new(1)), broken.publish(second.clone(), PacketId::new(2))));

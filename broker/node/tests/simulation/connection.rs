@@ -226,6 +226,7 @@ fn pass_on(event: session::Event, unacknowledged: &mut BTreeSet<u16>, out: &Unbo
         session::Event::Release(packet) => drop(out.send(FromNode::Pubrel(packet.get()))),
         session::Event::Flush(written) => {
             count(subscription_limit::FLUSHES);
+            // Fails if the link to the leader has ended.
             written.send(()).ok();
         }
         session::Event::Survey(_) => unreachable!("nobody reviews access"),

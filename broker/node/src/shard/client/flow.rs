@@ -1,11 +1,11 @@
 //! A node's part in the flow control of deliveries (docs/adr/0060-flow-control.md).
 
 use futures::StreamExt as _;
-use futures::channel::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
 
 use super::DeliverySink;
+use crate::channel::{outgoing, tell};
 use crate::shard::link::LinkSender;
 use crate::shard::wire::{Flush, ToShard};
 
@@ -17,23 +17,27 @@ const KEEP_ABOVE: usize = 25;
 /// Flow control of one link.
 pub(super) struct Flow {
     /// Takes the flushes that wait for their connections: one for each receiver that the leader has paused.
+    ///
+    /// The channel has no bound of its own. Each flush is also an event of its connection, which is closed above 1,300 waiting events
+    /// or 128 kept flushes. That frees its entries here, each of which has a client id and a fixed part.
     flushes: mpsc::UnboundedSender<(Flush, oneshot::Receiver<()>)>,
-    /// What the leader was told last.
+    /// Value of the last [`ToShard::Throttle`] on this link.
     is_throttled: bool,
 }
 
 impl Flow {
     /// Also returns the future that answers the flushes. It ends with the link, so that no answer reaches a later leader.
     pub(super) fn new(link: LinkSender) -> (Self, impl Future<Output = ()>) {
-        let (flushes, begun) = mpsc::unbounded();
-        let answering = begun.for_each_concurrent(None, move |(flush, written): (_, oneshot::Receiver<()>)| {
-            let link = link.clone();
-            async move {
-                if written.await.is_ok() {
-                    link.send(ToShard::Flushed(flush));
+        let (flushes, begun) = mpsc::unbounded_channel();
+        let answering =
+            outgoing(begun).for_each_concurrent(None, move |(flush, written): (_, oneshot::Receiver<()>)| {
+                let link = link.clone();
+                async move {
+                    if written.await.is_ok() {
+                        link.send(ToShard::Flushed(flush));
+                    }
                 }
-            }
-        });
+            });
         // Within the budget of a task it would send 128 answers in a turn, and poll all the others in vain.
         (Self { flushes, is_throttled: false }, unconstrained(answering))
     }
@@ -42,8 +46,7 @@ impl Flow {
     pub(super) fn begin_flush(&self, flush: Flush, sink: &impl DeliverySink) {
         let (sender, written) = oneshot::channel();
         sink.on_flush(&flush, sender);
-        // Fails only if the link has ended.
-        drop(self.flushes.unbounded_send((flush, written)));
+        tell(&self.flushes, (flush, written));
     }
 
     /// Tells the leader if the node has become short of memory, or has ceased to be.
@@ -61,7 +64,7 @@ mod tests {
 
     #[test]
     fn the_leader_is_told_of_each_change_once() {
-        let (link, mut frames) = tokio::sync::mpsc::unbounded_channel();
+        let (link, mut frames) = mpsc::unbounded_channel();
         let link = LinkSender::Remote(link);
         let (mut flow, _answering) = Flow::new(link.clone());
         let told = [30, 40, 300, 30, 20, 30].map(|percent| {

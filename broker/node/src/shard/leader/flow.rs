@@ -8,9 +8,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use covey_mqtt::budget::ALLOWANCE;
+use covey_mqtt::budget::{ALLOWANCE, Budget, Charge};
 use covey_types::InboxSeq;
 
 use super::loads::Room;
@@ -23,13 +23,13 @@ const THRESHOLD_MIN: usize = ALLOWANCE / 2;
 const OVERCOMMIT: usize = 3;
 
 /// The memory that the node of one link has for the unflushed deliveries of this shard; cheap to clone.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(super) struct Pool(Arc<Shared>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Shared {
-    limit: usize,
-    used: AtomicUsize,
+    /// Counts the unflushed bytes of all receivers.
+    unflushed: Budget,
     /// Least threshold while the node has memory to spare. Small writes to thousands of fast clients cost much more time.
     floor: usize,
     /// True while the node reports that it is short of memory.
@@ -38,11 +38,11 @@ struct Shared {
 }
 
 impl Pool {
-    /// Returns the pool of one of `shards` on a node whose connections have a budget of so many bytes. It pauses nobody until all
-    /// nodes answer a `Flush`.
+    /// Returns an empty pool. `budget` is the node's budget for connections in bytes, and `shards` is the number of shards.
+    /// The pool pauses no receiver below [`FormatLevel::FLUSHES`].
     pub(super) fn new(budget: usize, shards: usize, format_level: FormatLevel) -> Self {
-        let (limit, floor) = (budget / 4 / shards, (budget / 2048).max(THRESHOLD_MIN));
-        Self(Arc::new(Shared { limit, floor, format_level, used: 0.into(), is_throttled: false.into() }))
+        let (unflushed, floor) = (Budget::new(budget / 4 / shards), (budget / 2048).max(THRESHOLD_MIN));
+        Self(Arc::new(Shared { unflushed, floor, format_level, is_throttled: false.into() }))
     }
 
     /// Notes whether the node is short of memory.
@@ -58,20 +58,20 @@ impl Pool {
         if !self.0.format_level.is_at_least(FormatLevel::FLUSHES) {
             return usize::MAX;
         }
-        let used = self.0.used.load(Relaxed) + planned;
-        let is_short = self.0.is_throttled.load(Relaxed) || used > OVERCOMMIT * self.0.limit;
-        (self.0.limit.saturating_sub(used) / 2).max(if is_short { THRESHOLD_MIN } else { self.0.floor })
+        let (used, limit) = (self.0.unflushed.used() + planned, self.0.unflushed.limit());
+        let is_short = self.0.is_throttled.load(Relaxed) || used > OVERCOMMIT * limit;
+        (limit.saturating_sub(used) / 2).max(if is_short { THRESHOLD_MIN } else { self.0.floor })
     }
 }
 
-/// Whether the node may still hold a delivery.
+/// Progress of a delivery towards the client's socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// It may, and no `Flush` has followed it.
+    /// The leader has sent no `Flush` after it.
     Sent,
-    /// It may, until it answers the `Flush`.
+    /// The leader has sent a `Flush` after it, and waits for the answer.
     Flushing,
-    /// It does not.
+    /// The node has written it, so it no longer counts in the pool.
     Flushed,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Unacknowledged {
     /// Sum of their bytes.
     bytes: usize,
     /// Bytes that count in the pool.
-    unflushed: usize,
+    unflushed: Charge,
     /// True while a `Flush` is unanswered.
     is_flushing: bool,
     pool: Pool,
@@ -91,7 +91,7 @@ pub(super) struct Unacknowledged {
 
 impl Unacknowledged {
     pub(super) fn new(pool: Pool) -> Self {
-        Self { deliveries: BTreeMap::new(), bytes: 0, unflushed: 0, is_flushing: false, pool }
+        Self { deliveries: BTreeMap::new(), bytes: 0, unflushed: pool.0.unflushed.charge(0), is_flushing: false, pool }
     }
 
     /// Returns whether a receiver with this window may be sent a further message.
@@ -102,7 +102,7 @@ impl Unacknowledged {
 
     /// Estimates what a receiver with this window can be sent, after `planned` bytes for others.
     pub(super) fn room(&self, window: Room, planned: usize) -> Room {
-        let credit = self.pool.threshold(planned).saturating_sub(self.unflushed);
+        let credit = self.pool.threshold(planned).saturating_sub(self.unflushed.bytes());
         Room {
             messages: window.messages.saturating_sub(self.deliveries.len()).min(1 + credit / MESSAGE_OVERHEAD),
             bytes: window.bytes.saturating_sub(self.bytes).min(credit),
@@ -113,8 +113,7 @@ impl Unacknowledged {
     #[must_use]
     pub(super) fn send(&mut self, sequence: InboxSeq, size: usize) -> bool {
         self.insert(sequence, size, Stage::Sent);
-        self.unflushed += size + MESSAGE_OVERHEAD;
-        self.pool.0.used.fetch_add(size + MESSAGE_OVERHEAD, Relaxed);
+        self.unflushed.set(self.unflushed.bytes() + size + MESSAGE_OVERHEAD);
         let needs_flush = !self.is_flushing && self.is_at_threshold();
         if needs_flush {
             self.is_flushing = true;
@@ -149,7 +148,7 @@ impl Unacknowledged {
     }
 
     fn is_at_threshold(&self) -> bool {
-        self.unflushed >= self.pool.threshold(0)
+        self.unflushed.bytes() >= self.pool.threshold(0)
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "a message has at most 32 MiB")]
@@ -170,14 +169,15 @@ impl Unacknowledged {
     }
 
     fn release(&mut self, bytes: usize) {
-        self.unflushed -= bytes;
-        self.pool.0.used.fetch_sub(bytes, Relaxed);
+        self.unflushed.set(self.unflushed.bytes() - bytes);
     }
 }
 
-impl Drop for Unacknowledged {
-    fn drop(&mut self) {
-        self.release(self.unflushed);
+#[cfg(test)]
+impl Default for Pool {
+    /// Returns a pool that pauses no receiver.
+    fn default() -> Self {
+        Self::new(0, 1, FormatLevel::default())
     }
 }
 
@@ -227,7 +227,7 @@ mod tests {
             receiver.remove(InboxSeq::FIRST);
         }
         drop(fleet);
-        assert_eq!(pool.0.used.load(Relaxed), 0);
+        assert_eq!(pool.0.unflushed.used(), 0);
     }
 
     #[test]
