@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use covey_codec::QoS;
-use covey_types::{NodeEpoch, NodeId, Ordinal, ShardId};
+use covey_types::{NodeEpoch, NodeId, Ordinal, OwnerEpoch, ShardId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -57,6 +57,7 @@ fn meta_and_retained_groups_keep_their_bytes() {
     retained_rows(&mut samples);
     retained_once(&mut samples);
     retained_refusal(&mut samples);
+    retained_fence(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -138,6 +139,7 @@ fn write(number: u64, topic: &str) -> retained::Write {
         empty: false,
         once: None,
         refusal: retained::Refusal::Temporary,
+        token: None,
         body: Bytes::from_static(b"body"),
     }
 }
@@ -199,6 +201,18 @@ fn retained_refusal(samples: &mut Samples) {
     retained::RetainedState::new(0).apply(407, entry, &mut rows);
     rows.retain(|key, _| key.starts_with(b"o"));
     stored(samples, "retained.refused", &rows);
+}
+
+fn retained_fence(samples: &mut Samples) {
+    let token = Some(retained::FencingToken { key: 1120, owner: OwnerEpoch::new(1121) });
+    let writes = vec![retained::Write { token, ..write(1, "t") }];
+    let entry = retained::Entry { time: 1122, writes, ..retained::Entry::default() };
+    samples.row("retained.Entry.token", &entry.encode());
+    samples.add("retained.Outcome.Fenced", &retained::Outcome::Fenced);
+    let mut rows = BTreeMap::new();
+    retained::RetainedState::new(1 << 20).apply(408, entry, &mut rows);
+    rows.retain(|key, _| key.starts_with(b"f"));
+    stored(samples, "retained", &rows);
 }
 
 /// Adds the rows of a state machine, with their keys.

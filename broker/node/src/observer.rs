@@ -12,7 +12,8 @@ pub trait Observer: Send + Sync + 'static {
     /// A retained message of QoS 0 was dropped because the retained messages are at their limit, or a will was not queued because the
     /// volume is nearly full.
     fn dropped_no_room(&self);
-    /// A QoS 0 message was dropped because its subscriber has got a newer retained message of the topic.
+    /// A QoS 0 message was dropped because its subscriber has got a newer retained message of the topic, or a retained publish
+    /// because a later connection of its client has written to the topic.
     fn dropped_outdated(&self);
     /// A QoS 0 message was dropped because the client's connection is too slow.
     fn dropped_slow(&self);

@@ -387,6 +387,7 @@ mod tests {
                 empty: false,
                 once: None,
                 refusal: retained::Refusal::Temporary,
+                token: None,
                 body,
             };
             let time = replica.time();

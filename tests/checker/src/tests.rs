@@ -330,6 +330,7 @@ fn only_a_repeated_message_of_a_topic_that_may_overflow_replaces_a_later_one() {
     violates(&[], &[&overflow, &stored, &again, &read]);
     violates(&["retained"], &[&stored, &again, &read]);
     violates(&["retained"], &[&overflow, &stored, &read]);
+    violates(&["retained"], &[&stored, &repeated(1, QoS::AtLeastOnce), &read]);
 }
 
 #[test]

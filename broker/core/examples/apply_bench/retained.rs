@@ -31,6 +31,7 @@ fn store(state: &mut RetainedState, topic: impl Fn(u64) -> String) -> Longest {
         empty: false,
         once: None,
         refusal: Refusal::Temporary,
+        token: None,
         body: body(&topic(number)),
     };
     let (mut longest, mut numbers) = (Longest::default(), 1..);

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use covey_types::{NodeEpoch, NodeId, Ordinal, ShardId};
+use covey_types::{NodeEpoch, NodeId, Ordinal, OwnerEpoch, ShardId};
 
 use super::{Random, Trace};
 use crate::meta::{Command, MetaState};
-use crate::retained::{Entry, Refusal, RetainedState, Write};
+use crate::retained::{Entry, FencingToken, Refusal, RetainedState, Write};
 use crate::shard::Once;
 
 pub(super) fn retained_checksum() -> u64 {
@@ -44,6 +44,25 @@ pub(super) fn retained_checksum() -> u64 {
     trace.checksum
 }
 
+/// The writes have fencing tokens. A few keys come often, and the others exceed the room for fences.
+pub(super) fn fenced_checksum() -> u64 {
+    let (random, mut trace, mut state) = (Random(0.into()), Trace::default(), RetainedState::new(10_000));
+    let mut last = 0;
+    for index in 1..2000 {
+        let write = |_| {
+            let (key, owner) = (random.below(random.pick([20, u64::MAX, u64::MAX])), index / 4 + 1 + random.below(3));
+            let token = Some(FencingToken { key, owner: OwnerEpoch::new(owner) });
+            Write { token, ..random_write(&random, 0, 1, random.number(&mut last)) }
+        };
+        let writes = (0..100).map(write).collect();
+        let entry = Entry { time: index, limit: None, recovered: index == 100, bounds_expiry: true, writes };
+        let outcomes = state.apply(index, entry, &mut trace);
+        trace.end_entry(&outcomes);
+    }
+    assert_eq!(trace.rows.keys().filter(|key| key.starts_with(b"f")).count(), 32_768);
+    trace.checksum
+}
+
 fn random_write(random: &Random, node: u64, epoch: u64, number: u64) -> Write {
     Write {
         node: NodeId::new(node),
@@ -55,6 +74,7 @@ fn random_write(random: &Random, node: u64, epoch: u64, number: u64) -> Write {
         empty: random.one_in(8),
         once: random.one_in(2).then(|| random.once()),
         refusal: random.pick([Refusal::Temporary, Refusal::Final]),
+        token: None,
         body: random.padding(random.pick([2, 200])).into(),
     }
 }

@@ -29,6 +29,7 @@ fn each_format_level_keeps_its_rules() {
         samples.row(&format!("shard.level.{level}"), &shard::checksum(level).to_be_bytes());
     }
     samples.row("retained", &groups::retained_checksum().to_be_bytes());
+    samples.row("retained.level.14", &groups::fenced_checksum().to_be_bytes());
     samples.row("meta", &groups::meta_checksum().to_be_bytes());
     samples.compare_with_advice(include_str!("../behaviour.txt"), ADVICE);
 }

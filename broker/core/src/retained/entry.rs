@@ -5,6 +5,7 @@ use covey_codec::QoS;
 use covey_types::{NodeEpoch, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::FencingToken;
 use crate::rows::{self, UnreadableEntry};
 use crate::shard::Once;
 
@@ -47,6 +48,8 @@ enum Addition {
     BoundsExpiry,
     /// The write at this position has [`Refusal::Final`].
     FinalRefusal(usize),
+    /// [`Write::token`] of the write at this position.
+    Token(usize, FencingToken),
 }
 
 /// A PUBLISH with the retain flag.
@@ -75,6 +78,9 @@ pub struct Write {
     /// Effect of [`Outcome::Full`] on later writes with the same [`once`](Self::once). Encoded as an addition.
     #[serde(skip)]
     pub refusal: Refusal,
+    /// `None` for a will, and below format level 14. Encoded as an addition.
+    #[serde(skip)]
+    pub token: Option<FencingToken>,
     /// The message as an encoded MQTT 5 PUBLISH, and the client id of its publisher behind it; opaque here.
     pub body: Bytes,
 }
@@ -109,6 +115,8 @@ pub enum Outcome {
         /// without a key that was replaced, an index just below that of the present message.
         index: u64,
     },
+    /// A later connection of the publisher has written to the topic. No message changed.
+    Fenced,
 }
 
 impl Entry {
@@ -124,6 +132,9 @@ impl Entry {
             }
             if write.refusal == Refusal::Final {
                 bytes.extend(rows::encode(&Addition::FinalRefusal(position)));
+            }
+            if let Some(token) = write.token {
+                bytes.extend(rows::encode(&Addition::Token(position, token)));
             }
         }
         if self.recovered {
@@ -150,6 +161,9 @@ impl Entry {
                 Addition::BoundsExpiry => entry.bounds_expiry = true,
                 Addition::Limit(limit) => entry.limit = Some(limit),
                 Addition::Once(position, once) => entry.writes.get_mut(position).ok_or(unreadable)?.once = Some(once),
+                Addition::Token(position, token) => {
+                    entry.writes.get_mut(position).ok_or(unreadable)?.token = Some(token);
+                }
                 Addition::FinalRefusal(position) => {
                     entry.writes.get_mut(position).ok_or(unreadable)?.refusal = Refusal::Final;
                 }

@@ -1,6 +1,7 @@
 //! State machine of the retained group: the newest retained message of each topic, on every node.
 
 mod entry;
+mod fences;
 mod written;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::rows::{self, Rows, Unreadable};
 use crate::topic::{Filter, Name, Names, Position};
 pub use entry::{Entry, FINAL_RETAINED_REFUSALS, Outcome, Refusal, Write};
+use fences::Fences;
+pub use fences::FencingToken;
 use written::Written;
 
 /// Most writes in one entry. A node proposes one entry at a time, so it awaits the outcomes of no more than these.
@@ -99,6 +102,8 @@ pub struct RetainedState {
     senders: BTreeMap<NodeId, Sender>,
     /// Writes with an exactly-once key that were stored, or refused for good.
     written: Written,
+    /// Newest connection of each client that has written to a topic.
+    fences: Fences,
     /// Most bytes, for entries without a limit.
     limit: u64,
 }
@@ -116,6 +121,7 @@ impl RetainedState {
         self.expire(if entry.bounds_expiry { EXPIRED_TOPIC_BYTES } else { usize::MAX }, rows);
         if entry.recovered {
             self.written.shrink_to(0, rows);
+            self.fences.shrink_to(0, rows);
         }
         let limit = entry.limit.unwrap_or(self.limit);
         let apply = |write: Write| {
@@ -143,20 +149,21 @@ impl RetainedState {
         if epoch > sender.epoch {
             *sender = Sender { epoch, ..Sender::default() };
         }
-        let once = write.once.take();
+        let (once, token) = (write.once.take(), write.token);
         let is_final = write.refusal == Refusal::Final;
         let repeated = once.as_ref().and_then(|once| self.written.outcome_of(once));
         let repeated = repeated.filter(|outcome| is_final || *outcome != Outcome::Full);
+        let known = repeated.or_else(|| token.filter(|token| self.fences.rejects(*token)).map(|_| Outcome::Fenced));
         if write.number <= sender.last {
             let is_refused = sender.refused.contains(&write.number);
-            return repeated.unwrap_or_else(|| if is_refused { Outcome::Full } else { self.stored_before(&write) });
+            return known.unwrap_or_else(|| if is_refused { Outcome::Full } else { self.stored_before(&write) });
         }
         if write.number > sender.last + 1 {
             return Outcome::Gap { expected: sender.last + 1 };
         }
         let node = write.node;
         let (outcome, once) = match write.topic.parse() {
-            Ok(name) => (repeated.unwrap_or_else(|| self.store(index, name, write, limit, rows)), once),
+            Ok(name) => (known.unwrap_or_else(|| self.store(index, name, write, limit, rows)), once),
             Err(_) => (Outcome::Stored, None),
         };
         let sender = self.senders.entry(node).or_default();
@@ -164,6 +171,9 @@ impl RetainedState {
         rows.put(rows::key(b'p', &[node.get()]), sender.encode());
         if let Some(once) = once.filter(|_| outcome == Outcome::Stored || (outcome == Outcome::Full && is_final)) {
             self.written.note(once, index, outcome, rows);
+        }
+        if let Some(token) = token.filter(|_| outcome == Outcome::Stored) {
+            self.fences.raise(token, index, rows);
         }
         outcome
     }
@@ -239,6 +249,10 @@ impl RetainedState {
                 b'o' => {
                     let name = key.get(1..).and_then(|name| std::str::from_utf8(name).ok()).ok_or(unreadable)?;
                     state.written.insert(name.into(), rows::decode(kind, &value)?);
+                }
+                b'f' => {
+                    let [key] = rows::numbers(&key).ok_or(unreadable)?;
+                    state.fences.insert(key, rows::decode(kind, &value)?);
                 }
                 b't' => {
                     let topic = key.get(1..).and_then(|topic| std::str::from_utf8(topic).ok());

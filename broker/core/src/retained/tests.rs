@@ -1,5 +1,7 @@
 //! The state machine of the retained group, entry by entry.
 
+use covey_types::OwnerEpoch;
+
 use super::*;
 use crate::shard::Once;
 
@@ -15,6 +17,7 @@ fn write(number: u64, topic: &str, body: &'static [u8]) -> Write {
         empty: body.is_empty(),
         once: None,
         refusal: Refusal::Temporary,
+        token: None,
         body,
     }
 }
@@ -205,10 +208,12 @@ struct Group {
 
 impl Group {
     fn write(&mut self, key: &str, number: u64, floor: u64, body: &'static [u8]) -> Outcome {
+        self.apply(Write { once: Some(Once { key: key.into(), number, floor }), ..write(1, "state", body) })
+    }
+
+    fn apply(&mut self, write: Write) -> Outcome {
         self.index += 1;
-        let once = Some(Once { key: key.into(), number, floor });
-        let writes =
-            vec![Write { epoch: NodeEpoch::new(self.index), once, refusal: self.refusal, ..write(1, "state", body) }];
+        let writes = vec![Write { epoch: NodeEpoch::new(self.index), refusal: self.refusal, ..write }];
         let entry = Entry { limit: Some(MESSAGE_OVERHEAD + 10), writes, ..Entry::default() }.encode();
         self.state.apply(self.index, Entry::decode(&entry).unwrap(), &mut self.rows)[0]
     }
@@ -276,4 +281,61 @@ fn after_a_recovery_a_key_that_is_used_again_is_stored() {
     group.restart();
     assert_eq!(group.write("w:0:1", 1, 0, b"after"), Outcome::Stored);
     assert_eq!(found(&group.state, "#"), ["after"]);
+}
+
+/// Returns a write of a client's connection.
+fn write_of(key: u64, owner: u64, body: &'static [u8]) -> Write {
+    Write { token: Some(FencingToken { key, owner: OwnerEpoch::new(owner) }), ..write(1, "state", body) }
+}
+
+#[test]
+fn a_former_connection_undoes_no_message_and_no_deletion_of_a_later_one() {
+    for (newer, late) in [(&b"newer"[..], &b"late"[..]), (b"", b"late"), (b"newer", b"")] {
+        let mut group = Group::default();
+        assert_eq!(group.apply(write_of(1, 5, b"first")), Outcome::Stored);
+        assert_eq!(group.apply(write_of(1, 6, newer)), Outcome::Stored);
+        group.restart();
+        assert_eq!(group.apply(write_of(1, 5, late)), Outcome::Fenced);
+        assert_eq!(found(&group.state, "#").concat(), newer);
+        assert_eq!(group.apply(write_of(2, 1, b"other")), Outcome::Stored, "another client has other epochs");
+        assert_eq!(group.apply(write_of(1, 5, late)), Outcome::Fenced);
+        assert_eq!(group.apply(write_of(1, 6, b"next")), Outcome::Stored);
+    }
+}
+
+#[test]
+fn a_fenced_qos_2_publish_is_stored_when_its_client_repeats_it() {
+    let mut group = Group { refusal: Refusal::Final, ..Group::default() };
+    let once = Some(Once { key: "q:device:1".into(), number: 1, floor: 1 });
+    let copy = |owner| Write { once: once.clone(), ..write_of(1, owner, b"second") };
+    group.apply(write_of(1, 6, b"first"));
+    assert_eq!(group.apply(copy(5)), Outcome::Fenced);
+    assert_eq!(group.apply(copy(6)), Outcome::Stored);
+    assert_eq!(group.apply(copy(5)), Outcome::Repeated { index: 3 });
+}
+
+#[test]
+fn a_refused_write_raises_no_fence_and_a_recovery_removes_all() {
+    let mut group = Group::default();
+    assert_eq!(group.apply(write_of(1, 6, b"more than ten bytes")), Outcome::Full);
+    assert_eq!(group.apply(write_of(1, 5, b"fits")), Outcome::Stored);
+    group.state.apply(3, Entry { recovered: true, ..Entry::default() }, &mut group.rows);
+    group.restart();
+    assert_eq!(group.apply(write_of(1, 4, b"after")), Outcome::Stored);
+}
+
+#[test]
+fn the_fence_that_was_raised_first_is_forgotten_also_after_a_restart() {
+    for restarts in [false, true] {
+        let (mut group, first) = (Group::default(), fences::MAX_FENCES as u64);
+        for (key, owner) in (1..=first).rev().map(|key| (key, 6)).chain([(first, 7)]) {
+            group.apply(write_of(key, owner, b"x"));
+        }
+        if restarts {
+            group.restart();
+        }
+        group.apply(write_of(0, 6, b"x"));
+        let outcomes = [first, first - 2, first - 1].map(|key| group.apply(write_of(key, 5, b"late")));
+        assert_eq!(outcomes, [Outcome::Fenced, Outcome::Fenced, Outcome::Stored]);
+    }
 }

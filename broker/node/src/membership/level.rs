@@ -36,7 +36,7 @@ struct Known {
 
 impl FormatLevel {
     /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-    pub(crate) const OWN: u32 = Self::FLUSHES;
+    pub(crate) const OWN: u32 = Self::RETAINED_FENCES;
     /// Retained writes have exactly-once keys.
     pub(crate) const RETAINED_KEYS: u32 = 1;
     /// Shards apply `Operation::DropExpired`.
@@ -59,6 +59,8 @@ impl FormatLevel {
     pub(crate) const FINAL_RETAINED_REFUSALS: u32 = covey_core::retained::FINAL_RETAINED_REFUSALS;
     /// Nodes answer `FromShard::Flush`, and leaders read `ToShard::Throttle`.
     pub(crate) const FLUSHES: u32 = 13;
+    /// Retained writes have fencing tokens.
+    pub(crate) const RETAINED_FENCES: u32 = 14;
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey_core::retained::{Entry, Message, Outcome, Refusal, RetainedState, Write};
+use covey_core::retained::{Entry, FencingToken, Message, Outcome, Refusal, RetainedState, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Position};
 use covey_mqtt::budget::Budget;
 use covey_raft::RaftGroups;
-use covey_types::{GroupId, NodeEpoch, NodeId};
+use covey_types::{GroupId, NodeEpoch, NodeId, OwnerEpoch};
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -143,29 +144,38 @@ impl RetainedMessages {
         *self.numbers.lock() = (epoch, 0);
     }
 
-    /// Queues a write. `empty` tells that the payload is empty, which deletes the retained message. The
+    /// Queues a write of the connection `owner`. `empty` tells that the payload is empty, which deletes the retained message. The
     /// receiver resolves to the log index and the outcome, or to an error if the epoch is over first.
     ///
     /// Writes to one topic, and those of one publisher, are committed in the order of the calls, but see
     /// [`split_by_limit`](Self::split_by_limit).
-    pub(crate) fn store(&self, epoch: NodeEpoch, message: &Publication, empty: bool, refusal: Refusal) -> Stored {
-        let body = match &message.publisher {
-            Some(publisher) if !empty => with_publisher(&message.body, publisher),
-            _ => message.body.clone(),
-        };
-        self.queue(epoch, message, empty, refusal, self.window.attach(body, window::size(message)))
+    pub(crate) fn store(
+        &self,
+        epoch: NodeEpoch,
+        owner: OwnerEpoch,
+        message: &Publication,
+        empty: bool,
+        refusal: Refusal,
+    ) -> Stored {
+        let publisher = message.publisher.as_deref().unwrap_or_default();
+        let body = if empty { message.body.clone() } else { with_publisher(&message.body, publisher) };
+        let mut write = self.write(epoch, message, empty, self.window.attach(body, window::size(message)));
+        if message.once.is_some() && self.format_level.is_at_least(FormatLevel::FINAL_RETAINED_REFUSALS) {
+            write.refusal = refusal;
+        }
+        if self.format_level.is_at_least(FormatLevel::RETAINED_FENCES) {
+            write.token = Some(FencingToken { key: fence_key(publisher, &message.topic), owner });
+        }
+        self.queue(write, message.publisher.clone())
     }
 
     /// Does the same for a will. It counts in the window of its leader, and must not keep publishers out of this one.
     pub(crate) fn store_will(&self, epoch: NodeEpoch, will: &Publication, empty: bool) -> Stored {
-        self.queue(epoch, will, empty, Refusal::Temporary, will.body.clone())
+        self.queue(self.write(epoch, will, empty, will.body.clone()), None)
     }
 
-    fn queue(&self, epoch: NodeEpoch, message: &Publication, empty: bool, refusal: Refusal, body: Bytes) -> Stored {
-        let may_be_final =
-            message.once.is_some() && self.format_level.is_at_least(FormatLevel::FINAL_RETAINED_REFUSALS);
-        let (answer, receiver) = oneshot::channel();
-        let write = Write {
+    fn write(&self, epoch: NodeEpoch, message: &Publication, empty: bool, body: Bytes) -> Write {
+        Write {
             node: self.node,
             epoch,
             // It gets its number with its batch.
@@ -175,10 +185,15 @@ impl RetainedMessages {
             expiry: message.expiry,
             empty,
             once: message.once.clone().filter(|_| self.may_write_keys()),
-            refusal: if may_be_final { refusal } else { Refusal::Temporary },
+            refusal: Refusal::Temporary,
+            token: None,
             body,
-        };
-        tell(&self.jobs, Job { write, publisher: message.publisher.clone(), answer });
+        }
+    }
+
+    fn queue(&self, write: Write, publisher: Option<Box<str>>) -> Stored {
+        let (answer, receiver) = oneshot::channel();
+        tell(&self.jobs, Job { write, publisher, answer });
         receiver
     }
 
@@ -350,6 +365,13 @@ impl RetainedMessages {
     }
 }
 
+/// Returns the key of a [`FencingToken`]. The hash is cryptographic, since a client that found a collision could block the writes of another.
+fn fence_key(client: &str, topic: &str) -> u64 {
+    // Neither has a null character ([MQTT-1.5.4-2]).
+    let hash = Sha256::new().chain_update(client).chain_update([0]).chain_update(topic).finalize();
+    hash.iter().take(8).fold(0, |key, byte| key << 8 | u64::from(*byte))
+}
+
 fn adds_topic(write: &Write, state: &RetainedState) -> bool {
     !write.empty && state.index_of(&write.topic).is_none()
 }
@@ -365,5 +387,14 @@ fn as_publication(topic: &str, message: Message) -> Publication {
         retained_index: Some(message.index),
         once: None,
         body,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    /// The value is the beginning of `printf 'device\0a/b' | sha256sum`.
+    #[test]
+    fn all_versions_give_a_fence_the_same_key() {
+        assert_eq!(super::fence_key("device", "a/b"), 0xcaa5_d0ec_cb85_d592);
     }
 }

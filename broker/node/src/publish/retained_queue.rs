@@ -108,6 +108,7 @@ mod tests {
                 empty: false,
                 once: None,
                 refusal: Refusal::Temporary,
+                token: None,
                 body,
             };
             queue.push(Job { write, publisher: publisher.map(Box::from), answer: oneshot::channel().0 });

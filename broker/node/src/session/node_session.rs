@@ -155,7 +155,7 @@ impl Session for NodeSession {
                 Some(Routed::Retained(receipts, _retaining)) => receipts.await,
                 Some(Routed::Refused) => Some(Published::QuotaExceeded),
                 Some(Routed::Repeated) => Some(Published::Accepted),
-                None => None,
+                Some(Routed::Fenced) | None => None,
             };
             if let (Some(Published::QuotaExceeded), Some(id)) = (&published, packet_id)
                 && session.is_refusal_final()

@@ -134,6 +134,8 @@ pub(super) enum Routed {
     Refused,
     /// A QoS 2 packet id that was received before and not released.
     Repeated,
+    /// A later connection of the client has written to the retained topic. The publish is dropped and gets no answer.
+    Fenced,
 }
 
 /// The queue has no room for a QoS 0 message.

@@ -28,6 +28,8 @@ const MAX_TOGETHER: usize = 64;
 /// QoS 2 numbers of a session that shards and nodes remember besides those of its unanswered publishes. A client that never releases
 /// a packet id would make them remember all later ones.
 const MAX_REMEMBERED: u64 = 4096;
+/// Retained index of a live copy that is older than every stored message.
+const OLDEST_INDEX: u64 = 1;
 
 /// A publish whose commits are done.
 struct Committed {
@@ -328,7 +330,7 @@ impl NodeSession {
         RetainedWrite::request(message, self.queue.lock().waiting(), |newest| {
             let newest = newest.map(|newest| message::publication(newest, &self.local.client));
             let stored = newest.as_ref().unwrap_or(publication);
-            self.context.retained.store(self.local.epoch, stored, message.payload.is_empty(), refusal)
+            self.context.retained.store(self.local.epoch, self.local.owner, stored, message.payload.is_empty(), refusal)
         })
     }
 
@@ -355,7 +357,7 @@ impl NodeSession {
         Some(Ok(attempt))
     }
 
-    /// Gives a retained publication the log index of its write. Returns `None` if the connection is closed for the outcome.
+    /// Gives a retained publication the log index of its write. Returns `None` if no further publish may be routed.
     fn on_stored(&self, stored: (u64, retained::Outcome), publication: &mut Publication) -> Option<Result<(), Routed>> {
         match stored {
             (_, retained::Outcome::Full) => {
@@ -369,6 +371,7 @@ impl NodeSession {
                 self.local.close(Close::Failed);
                 None
             }
+            (_, retained::Outcome::Fenced) => self.on_fenced(publication),
             // The client has completed this publish on another connection, perhaps with a refusal.
             (_, retained::Outcome::Repeated { index: 0 }) => Some(Err(Routed::Repeated)),
             (index, _) => {
@@ -376,6 +379,19 @@ impl NodeSession {
                 Some(Ok(()))
             }
         }
+    }
+
+    /// Decides on the live copies of a publish that was not stored, because a later connection of its client has written to the topic.
+    fn on_fenced(&self, publication: &mut Publication) -> Option<Result<(), Routed>> {
+        // Subscribers are owed what came before a DISCONNECT, unless a repetition with its key may still be refused.
+        if self.queue.lock().retaining.has_disconnected == Some(true) && publication.once.is_none() {
+            publication.retained_index = Some(OLDEST_INDEX);
+            return Some(Ok(()));
+        }
+        self.context.observer.dropped_outdated();
+        // The next connection may repeat it, and the publishes behind it must not overtake that copy.
+        let may_be_repeated = publication.qos > QoS::AtMostOnce && self.local.is_durable();
+        (!may_be_repeated).then_some(Err(Routed::Fenced))
     }
 
     /// Reserves the packet id of a QoS 2 publish, in the shard for a durable session. It is called when the publish arrives,

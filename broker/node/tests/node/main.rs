@@ -22,6 +22,7 @@ mod redelivery;
 mod reserve;
 mod resize;
 mod retained;
+mod retained_fences;
 mod retained_limit;
 mod retained_order;
 mod routes;

@@ -71,6 +71,7 @@ const EXPECTED: &[&str] = &[
     formation::WITHOUT_ONE,
     schedules::REFUSALS,
     schedules::RESENT_CLAIMS,
+    schedules::OVERTAKEN_WRITES,
     resubscribe::ROUNDS,
     ballast::GRANTED,
     recovery::RECOVERIES,

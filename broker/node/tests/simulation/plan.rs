@@ -175,6 +175,7 @@ fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {
         3 => schedules::end_an_epoch_during_a_will,
         6 => schedules::unbalance_the_leaders,
         12 if subject != Some(Subject::RetainedLimit) => resubscribe::run,
+        14 | 34 if subject.is_none() => schedules::overtake_a_retained_write,
         _ if subject == Some(Subject::SubscriptionLimit) && seed % 2 == 1 => schedules::resend_a_claim,
         _ => return None,
     })

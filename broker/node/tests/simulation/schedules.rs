@@ -5,21 +5,25 @@ use std::time::Duration;
 use covey_codec::QoS;
 use covey_mqtt::session::{Ended, Message, Session as _, Sessions as _};
 use covey_node::Node;
-use covey_types::GroupId;
+use covey_types::{GroupId, ShardId};
 
 use crate::client::{Client, Role, message};
 use crate::history::{count, counted};
 use crate::scheduler::now;
-use crate::world::World;
+use crate::world::{SHARDS, World};
 
 /// Name of the count of shards that have appended one entry during the stall, and none right after it.
 pub(crate) const REFUSALS: &str = "pipelines ended by a refusal";
 /// Name of the count of claims that were resent at the limit of wills.
 pub(crate) const RESENT_CLAIMS: &str = "resent claims with a large will";
+/// Name of the count of retained writes that were still on their way when a later connection had its acknowledgement.
+pub(crate) const OVERTAKEN_WRITES: &str = "overtaken retained writes";
 /// Bytes of a will that is larger than the limit of a shard for large wills, with [`BUDGET_BYTES`](crate::subscription_limit::BUDGET_BYTES).
 const WILL_BYTES: usize = 200 << 10;
 /// A topic whose messages have QoS 1 and are not retained, so that none waits for the one before it.
 const TOPIC: &str = "0/1";
+/// A retained topic of the same publisher.
+const RETAINED_TOPIC: &str = "0/0";
 
 /// Lets the leader of a shard propose an Enqueue after openraft has refused the one before it.
 ///
@@ -69,6 +73,43 @@ fn hand_over(world: &mut World, group: GroupId, ordinal: usize) {
         }
         world.machines[ordinal].node().unwrap().leads(group)
     });
+}
+
+/// Holds up a retained write while its client moves to another node, repeats the message there and publishes a newer one.
+pub(crate) fn overtake_a_retained_write(world: &mut World) {
+    if (0..5).any(|_| move_during_a_write(world)) {
+        count(OVERTAKEN_WRITES);
+    }
+    world.settle();
+    world.add_client(Role::Reader, QoS::AtLeastOnce);
+    world.settle();
+    world.clients.pop().unwrap().leave(false);
+}
+
+/// Returns whether the newer message was acknowledged before the end of the cut.
+fn move_during_a_write(world: &mut World) -> bool {
+    world.calm_down();
+    let publisher = world.clients.iter().position(|client| client.role == Role::Publisher).unwrap();
+    let former = world.clients[publisher].node().unwrap();
+    // The client's next connection needs no message of that node.
+    let (leader, other) = ((former + 1) % 3, (former + 2) % 3);
+    hand_over(world, GroupId::RETAINED, leader);
+    ShardId::all(SHARDS).for_each(|shard| hand_over(world, GroupId::shard(shard), other));
+    hand_over(world, GroupId::META, other);
+    world.calm_down();
+    let (until, step) = (now() + Duration::from_millis(900), Duration::from_millis(1));
+    world.network.cut((former, leader), until);
+    world.clients[publisher].prompt(RETAINED_TOPIC);
+    world.run_for(20 * step);
+    while world.clients[publisher].node() != Some(other) {
+        world.clients[publisher].leave(false);
+        world.step_until("the client connects", step, |world| world.clients[publisher].node().is_some());
+    }
+    let is_idle = |world: &World| world.clients[publisher].is_idle();
+    world.step_until("the repetition is acknowledged", step, is_idle);
+    world.clients[publisher].prompt(RETAINED_TOPIC);
+    world.step_until("the newer message is acknowledged", step, is_idle);
+    now() < until
 }
 
 /// Lets a node send a claim again while its first copy waits for the disks. The will of that copy has reached the limit of wills.
