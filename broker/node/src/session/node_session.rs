@@ -254,17 +254,7 @@ impl Session for NodeSession {
 
     fn acknowledge_all(&self, packet_ids: &[PacketId]) {
         let local = &self.local;
-        let shared: Vec<_> = {
-            let mut shares = local.shares.lock();
-            packet_ids.iter().filter_map(|packet| shares.acknowledge(*packet)).collect()
-        };
-        for message in &shared {
-            self.context.acknowledge_shared(local, message);
-        }
-        // After all acknowledgements: the leader would hand out again what it has not seen acknowledged.
-        for message in &shared {
-            self.context.close_left_if_done(local, &message.share);
-        }
+        self.context.acknowledge_shared(local, packet_ids);
         // Shares have packet ids of their own, which are unknown here.
         let mut state = local.state.lock();
         match &mut *state {
@@ -290,7 +280,7 @@ impl Session for NodeSession {
 
     fn withhold(&self, packet_id: PacketId) {
         // The leader of a share learns nothing: the message stays with this member until it has left.
-        let shared = self.local.shares.lock().acknowledge(packet_id);
+        let shared = self.local.shares.lock().withhold(packet_id);
         match shared {
             Some(message) => self.context.close_left_if_done(&self.local, &message.share),
             None => self.acknowledge(packet_id),

@@ -45,8 +45,7 @@ pub(super) struct Shares {
     /// Texts of the shared subscriptions.
     joined: BTreeSet<Box<str>>,
     /// Shares that the client has left, and whose messages it may still work on. Their leaders hand those to no other member.
-    /// The value is true once the leader has answered, and so hands out no more.
-    left: BTreeMap<Box<str>, bool>,
+    left: BTreeMap<Box<str>, Left>,
     /// Number of SUBSCRIBEs for each share that have not asked its shard yet.
     requested: BTreeMap<MqttStr, usize>,
     /// Messages that the client has not acknowledged.
@@ -59,6 +58,15 @@ pub(super) struct Shares {
     text_bytes: usize,
     /// Counts them.
     records: Records,
+}
+
+/// A share that the client has left.
+#[derive(Debug, Default, Clone, Copy)]
+struct Left {
+    /// True once the leader has answered, and so hands out no more.
+    is_answered: bool,
+    /// True if the leader has handed out a message that the client will never get.
+    has_withheld: bool,
 }
 
 /// Where a message of a share comes from.
@@ -120,7 +128,7 @@ impl Shares {
 
     /// Notes a joined share as left. Returns whether it was joined.
     fn leave(&mut self, share: &str) -> bool {
-        self.joined.take(share).is_some_and(|share| self.left.insert(share, false).is_none())
+        self.joined.take(share).is_some_and(|share| self.left.insert(share, Left::default()).is_none())
     }
 
     /// Forgets a share that was left. Returns whether there was one.
@@ -183,9 +191,18 @@ impl Shares {
     }
 
     /// Ends a delivery and returns its message; `None` for an unknown packet id.
-    pub(super) fn acknowledge(&mut self, packet: PacketId) -> Option<SharedMessage> {
+    fn acknowledge(&mut self, packet: PacketId) -> Option<SharedMessage> {
         let message = self.unacknowledged.remove(&packet)?;
         self.set_text_bytes(self.text_bytes - message.share.len());
+        Some(message)
+    }
+
+    /// Does the same for a delivery that the client may not receive.
+    pub(super) fn withhold(&mut self, packet: PacketId) -> Option<SharedMessage> {
+        let message = self.acknowledge(packet)?;
+        if let Some(left) = self.left.get_mut(&message.share) {
+            left.has_withheld = true;
+        }
         Some(message)
     }
 }
@@ -237,7 +254,7 @@ impl SessionContext {
     pub(super) fn close_left_if_done(&self, local: &LocalSession, share: &str) {
         let is_done = {
             let shares = local.shares.lock();
-            shares.left.get(share) == Some(&true)
+            shares.left.get(share).is_some_and(|left| left.is_answered)
                 && shares.unacknowledged.values().all(|message| *message.share != *share)
         };
         if is_done {
@@ -247,16 +264,24 @@ impl SessionContext {
 
     /// Notes that the leader of a share that was left hands out no more messages to the connection.
     fn confirm_left(&self, local: &LocalSession, share: &str) {
-        if let Some(is_answered) = local.shares.lock().left.get_mut(share) {
-            *is_answered = true;
+        if let Some(left) = local.shares.lock().left.get_mut(share) {
+            left.is_answered = true;
         }
         self.close_left_if_done(local, share);
     }
 
-    /// Tells the shard of a share that the client has acknowledged a message.
-    pub(super) fn acknowledge_shared(&self, local: &LocalSession, message: &SharedMessage) {
-        let SharedMessage { share, number, sequence } = message;
-        self.shard_client_of(share).acknowledge_shared(share, *number, &local.client, local.owner, *sequence);
+    /// Tells the shards of shares that the client has acknowledged their messages. Ignores other packet ids.
+    pub(super) fn acknowledge_shared(&self, local: &LocalSession, packet_ids: &[PacketId]) {
+        // Locked until all are sent. An UNSUBSCRIBE could otherwise close the member first, and the leader would hand them out again.
+        let mut shares = local.shares.lock();
+        let messages: Vec<_> = packet_ids.iter().filter_map(|packet| shares.acknowledge(*packet)).collect();
+        for SharedMessage { share, number, sequence } in &messages {
+            self.shard_client_of(share).acknowledge_shared(share, *number, &local.client, local.owner, *sequence);
+        }
+        drop(shares);
+        for message in &messages {
+            self.close_left_if_done(local, &message.share);
+        }
     }
 }
 
@@ -285,6 +310,10 @@ impl NodeSession {
         let share: Box<str> = wanted.filter.as_str().into();
         let shard = self.context.shard_client_of(&share);
         shard.membership_window().relieved().await;
+        // The member would keep a withheld message until its connection ends.
+        if local.shares.lock().left.get(&share).is_some_and(|left| left.has_withheld) {
+            self.context.close_left(local, &share);
+        }
         // Noted first: a connection that ends meanwhile leaves the share after it has joined it.
         local.shares.lock().join(&share);
         let join = Join {

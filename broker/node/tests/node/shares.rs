@@ -147,6 +147,30 @@ async fn a_member_that_subscribes_again_before_it_has_acknowledged_takes_part_ag
     receive(&mut first).await;
 }
 
+#[tokio::test]
+async fn a_message_that_is_withheld_between_an_unsubscribe_and_a_subscribe_goes_to_another_member() {
+    let cluster = TestCluster::formed(1).await;
+    let [mut first, mut second, _] = two_members(&cluster, 600).await;
+    let (_in_work, (_, denied)) = (receive(&mut first).await, receive(&mut first).await);
+    first.session.unsubscribe(vec![filter(SHARE).filter]).await;
+    first.session.withhold(denied);
+    first.session.subscribe(vec![filter(SHARE)]).await;
+    assert_eq!([receive(&mut second).await.0, receive(&mut second).await.0], ["0", "1"]);
+}
+
+/// The UNSUBSCRIBE runs on another thread. Its answer seldom comes in the middle of the acknowledgement, unless that is made to sleep.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_are_acknowledged_during_an_unsubscribe_go_to_no_other_member() {
+    let cluster = TestCluster::formed(1).await;
+    let [mut first, mut second, publisher] = two_members(&cluster, 600).await;
+    let packets = [receive(&mut first).await.1, receive(&mut first).await.1];
+    let unsubscribed = first.session.unsubscribe(vec![filter(SHARE).filter]);
+    first.session.acknowledge_all(&packets);
+    unsubscribed.await;
+    publish(&publisher.session, 2..3).await;
+    assert_eq!(receive(&mut second).await.0, "2");
+}
+
 /// On one thread, so that the shard cannot answer during the one poll of the UNSUBSCRIBE.
 #[tokio::test]
 async fn a_transient_member_whose_connection_ends_before_its_unsuback_loses_its_messages() {

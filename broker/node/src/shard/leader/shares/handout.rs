@@ -53,7 +53,7 @@ pub(super) struct Handout {
     next: InboxSeq,
     /// Messages from `next` on that a member has, or had, from a former leader.
     reported: BTreeSet<InboxSeq>,
-    /// Messages below `next` that come from members that are gone.
+    /// Messages of members that are gone. Each is below `next` or in `reported`.
     returned: BTreeSet<InboxSeq>,
     /// A former leader may have handed out messages below this number.
     pub(super) dup_below: InboxSeq,
@@ -112,13 +112,7 @@ impl Handout {
     /// Removes a member; what it has not acknowledged is handed out again.
     pub(super) fn remove(&mut self, client: &str) {
         let Some(taker) = self.takers.remove(client) else { return };
-        for sequence in taker.unacknowledged.sequences() {
-            if sequence < self.next {
-                self.returned.insert(sequence);
-            } else {
-                self.reported.remove(&sequence);
-            }
-        }
+        self.returned.extend(taker.unacknowledged.sequences());
     }
 
     pub(super) fn acknowledge(&mut self, client: &str, sequence: InboxSeq) {
@@ -182,6 +176,10 @@ impl Handout {
         }
         loop {
             let (sequence, slot) = inbox.from(self.next).next()?;
+            // These have left the inbox since they were reported.
+            while self.reported.first().is_some_and(|first| *first < sequence) {
+                self.reported.pop_first();
+            }
             if !self.reported.remove(&sequence) {
                 return Some((sequence, slot, sequence < self.dup_below));
             }

@@ -386,3 +386,22 @@ fn each_member_has_its_own_options() {
     }
     assert_eq!(found, [(QoS::AtLeastOnce, false, vec![]), (QoS::AtMostOnce, true, vec![7])]);
 }
+
+#[test]
+fn a_message_from_a_former_leader_waits_for_a_node_whose_link_has_ended() {
+    let mut world = World::new(&members());
+    world.publish(3);
+    world.shares = Shares::new(&world.state);
+    world.open("one", 1, 1, &[0]);
+    world.open("two", 2, 1, &[1]);
+    world.shares.end_reports(&world.state);
+    assert_eq!(world.hand_out(), []);
+    world.shares.drop_link(1);
+    world.acknowledge("two", 1);
+    assert_eq!(world.hand_out(), [to("two", 2, true)], "the member may still work on message 0");
+    world.acknowledge("two", 2);
+    world.shares.end_reports(&world.state);
+    assert_eq!(world.hand_out(), [to("two", 0, true)]);
+    world.acknowledge("two", 0);
+    assert_eq!(world.hand_out(), []);
+}
