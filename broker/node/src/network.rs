@@ -179,7 +179,7 @@ impl Network {
         let (to, frames) = mpsc::unbounded_channel();
         let frames = outgoing(frames).map(|(frame, _charge)| frame::encode(&frame));
         let answers = peer.shard(frames).await.ok()?.into_inner();
-        let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::decode(&answer.ok()?).ok());
+        let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::receive(answer).ok());
         Some(Link { to: LinkSender::Remote(to), from: from.boxed() })
     }
 }

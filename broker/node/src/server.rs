@@ -154,8 +154,7 @@ fn not_leader() -> Status {
 /// Forwards frames of another node to the shard's leader here, until either side ends the link. The leader drops
 /// `replies` if it does not lead.
 async fn serve_shard(network: Arc<Network>, mut frames: Streaming<Frame>, replies: mpsc::UnboundedSender<FromShard>) {
-    let Some(Ok(first)) = frames.next().await else { return };
-    let Ok(attach) = frame::decode::<ToShard>(&first) else { return };
+    let Some(Ok(attach)) = frames.next().await.map(frame::receive::<ToShard>) else { return };
     let ToShard::Attach { shard, .. } = &attach else { return };
     let Some(leader) = network.link_to_leader(*shard, replies) else { return };
     let (mut next, qos0_window, mut intake) = (Some(attach), window::window(), Intake::default());
@@ -169,7 +168,7 @@ async fn serve_shard(network: Arc<Network>, mut frames: Streaming<Frame>, replie
         if !leader.send(frame) {
             return;
         }
-        next = intake.next(&mut frames).await.and_then(Result::ok).and_then(|frame| frame::decode(&frame).ok());
+        next = intake.next(&mut frames).await.and_then(|frame| frame::receive(frame).ok());
     }
 }
 

@@ -134,14 +134,14 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor);
         let node = Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build();
-        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal }, identity.clone());
+        spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal: fatal.clone() }, identity.clone());
         let membership = Membership::new(node.clone(), identity, pool);
         membership.resume_formation();
         node.tasks.spawn_lasting("membership", membership.clone().run());
         node.tasks.spawn_lasting("hellos", membership.clone().repeat_hellos());
         node.tasks.spawn_lasting("handover", membership.clone().hand_over_when_cut_off());
         node.tasks.spawn_lasting("balance", membership.clone().balance_leaders(balance_after));
-        node.tasks.spawn_ending("format level", membership.clone().learn_format_level());
+        node.tasks.spawn_ending("format level", membership.clone().learn_format_level(fatal));
         Ok((node, membership))
     })
 }

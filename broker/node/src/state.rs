@@ -103,8 +103,7 @@ impl ShardMachine {
 
 /// Fails if the shard follows rules that this version does not know. Later versions take its level as proof that all members know them.
 fn check_level(state: &shard::ShardState) -> Result<(), StoreError> {
-    let (found, known) = (state.format_level(), FormatLevel::OWN);
-    if found > known { Err(StoreError::NewerLevel { found, known }) } else { Ok(()) }
+    FormatLevel::check(state.format_level())
 }
 
 impl StateMachine for ShardMachine {

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use covey_raft::{Fatal, StoreError};
+use covey_types::GroupId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -61,6 +63,14 @@ impl FormatLevel {
     pub(crate) const FLUSHES: u32 = 13;
     /// Retained writes have fencing tokens.
     pub(crate) const RETAINED_FENCES: u32 = 14;
+
+    /// Checks that this version knows a level.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NewerLevel`].
+    pub(crate) fn check(level: u32) -> Result<(), StoreError> {
+        if level > Self::OWN { Err(StoreError::NewerLevel { found: level, known: Self::OWN }) } else { Ok(()) }
+    }
 
     /// Returns whether all members apply everything that this version can propose.
     pub(crate) fn is_current(&self) -> bool {
@@ -120,8 +130,9 @@ fn behind(reports: &Reports) -> Vec<String> {
 }
 
 impl Membership {
-    /// Asks for reports until all members have the level of this version.
-    pub(crate) async fn learn_format_level(self: Arc<Self>) {
+    /// Asks for reports until all members have the level of this version. A higher level is fatal: a node without a replica of a shard
+    /// learns of it only here.
+    pub(crate) async fn learn_format_level(self: Arc<Self>, fatal: Fatal) {
         let (node, lease) = (&self.node, self.node.config.fence.lease);
         let mut warn_at = Instant::now() + WARNING_INTERVAL;
         loop {
@@ -131,6 +142,9 @@ impl Membership {
             }
             let reports = node.network.reports(lease / 3).await;
             node.format_level.learn(&reports);
+            if let Err(error) = FormatLevel::check(node.format_level.get()) {
+                return fatal(GroupId::META, &error.to_string());
+            }
             if node.format_level.is_current() {
                 info!(format_level = FormatLevel::OWN, "all members read the entries of this version");
                 return;

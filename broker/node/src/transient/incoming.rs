@@ -142,7 +142,7 @@ impl Incoming {
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
         let (mut answered, mut intake) = (Instant::now(), Intake::handling(MESSAGES_PER_TURN));
         while let Some(frame) = intake.next(&mut frames).await {
-            match frame::decode(&frame?)? {
+            match frame::receive(frame)? {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
                     let number = numbered.number;

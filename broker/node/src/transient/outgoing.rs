@@ -242,7 +242,7 @@ impl Outgoing {
         let (mut view, mut turn, mut has_parts) = (View::default(), Turn::default(), false);
         loop {
             let frame = tokio::select! {
-                frame = stream.from.next() => frame.ok_or_else(|| Status::cancelled("the stream ended"))??,
+                frame = stream.from.next() => frame.ok_or_else(|| Status::cancelled("the stream ended"))?,
                 _ = tick.tick() => {
                     if self.state.lock().is_stalled(opened, patience) {
                         return Err(Status::deadline_exceeded("no frame received in time"));
@@ -251,8 +251,9 @@ impl Outgoing {
                     continue;
                 }
             };
+            let frame = frame::receive(frame)?;
             self.state.lock().heard = Some(Instant::now());
-            match frame::decode(&frame)? {
+            match frame {
                 FromTransient::StatePart(filters) => {
                     self.state.lock().partial_streams += u32::from(!std::mem::replace(&mut has_parts, true));
                     view.add_all(&filters, &mut turn).await;

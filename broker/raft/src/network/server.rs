@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_contract::log_limited;
 use covey_contract::proto;
 use futures::future::ready;
 use futures::stream::BoxStream;
@@ -30,6 +31,7 @@ const NO_ROOM_PAUSE: Duration = Duration::from_secs(30);
 const WARNING_PAUSE: Duration = Duration::from_secs(30);
 
 fn malformed(error: &DecodeError) -> Status {
+    log_limited!(WARN, %error, "failed to read a Raft message of another broker; check that all run the same version");
     Status::invalid_argument(error.to_string())
 }
 
@@ -122,9 +124,7 @@ where
 fn decode_next(request: Result<proto::RaftRequest, Status>, group: u32, to: u64) -> Option<Append> {
     let request =
         request.ok().filter(|request| (request.group, request.to, request.kind) == (group, to, KIND_APPEND))?;
-    decode_append(&request.payload)
-        .inspect_err(|error| tracing::warn!(%error, "closing the stream of malformed log entries"))
-        .ok()
+    decode_append(&request.payload).map_err(|error| malformed(&error)).ok()
 }
 
 /// Receives a snapshot and installs it.
