@@ -249,6 +249,11 @@ pub trait Session: Send + Sync + 'static {
         self.acknowledge_all(&[packet_id]);
     }
 
+    /// Returns whether the node has so many unanswered SUBSCRIBEs and UNSUBSCRIBEs that this client should have only a few.
+    fn is_congested(&self) -> bool {
+        false
+    }
+
     /// Removes subscriptions that the rules no longer allow. Unlike after [`unsubscribe`](Self::unsubscribe), the client does not keep
     /// the unacknowledged messages of shared subscriptions.
     fn revoke(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {

@@ -38,6 +38,7 @@ use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, S
 use crate::tally::Tally;
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming, Peers};
+use crate::window::REQUEST_WINDOW_BYTES;
 
 /// What a node is built from.
 pub struct StartOptions {
@@ -219,6 +220,7 @@ impl Parts {
             incoming: incoming.clone(),
             observer,
             budget,
+            request_window: Budget::new(REQUEST_WINDOW_BYTES),
             unanswered: Unanswered::default(),
             wills_in_reserve: AtomicU64::new(0),
             will_wait: WillWait::default(),

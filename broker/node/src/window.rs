@@ -9,6 +9,13 @@ use covey_mqtt::budget::Budget;
 
 /// Bytes of a window: as much as a shard's leader has in flight.
 pub(crate) const WINDOW_BYTES: usize = 8 << 20;
+/// Bytes above which a message is large. An entry of such messages is full by its bytes, not by their number.
+pub(crate) const LARGE_BYTES: usize = 4 << 10;
+/// Bytes of a shard's window that large messages may take (docs/adr/0062-short-queues.md).
+pub(crate) const LARGE_WINDOW_BYTES: usize = 1 << 20;
+/// Bytes of the unanswered SUBSCRIBEs and UNSUBSCRIBEs of a node's durable sessions above which their clients may not send far ahead:
+/// about 1,000 filters.
+pub(crate) const REQUEST_WINDOW_BYTES: usize = 160 << 10;
 /// Bytes that a waiting frame is charged besides its message.
 const FRAME_BYTES: usize = 256;
 

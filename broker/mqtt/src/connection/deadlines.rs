@@ -34,7 +34,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let stall = self.stalled.map(|since| since + limits.stall_timeout);
         let silence = self.keep_alive.deadline().filter(|_| is_readable);
         let pause = self.pace.as_deref().and_then(Pace::paused_until);
-        let deadlines = [write, stall, silence, pause, self.principal.ends(), self.memory.next_look()];
+        let subscriptions = self.subscriptions_paused_until();
+        let deadlines = [write, stall, silence, pause, subscriptions, self.principal.ends(), self.memory.next_look()];
         deadlines.into_iter().flatten().min().unwrap_or_else(|| Instant::now() + NO_DEADLINE)
     }
 
@@ -49,6 +50,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             let detail = "too many publishes are unacknowledged";
             return Err(Ending::silent(Closed::PublishStalled, detail));
         }
+        if self.subscriptions_paused_until().is_some_and(|until| now >= until) {
+            self.replies.ignore_subscriptions();
+        }
         self.look_at_memory(now)?;
         if self.keep_alive.deadline().is_none_or(|deadline| now < deadline) || !self.is_readable() {
             return Ok(());
@@ -56,7 +60,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         // Bytes that arrived while this task did not run count as activity of the client.
         self.read_now(io).await?;
         self.decode()?;
-        if self.keep_alive.deadline().is_some_and(|deadline| now >= deadline) {
+        if self.keep_alive.deadline().is_some_and(|deadline| now >= deadline) && self.is_readable() {
             return Err(Ending::told(Closed::KeepAliveTimeout, ReasonCode::KeepAliveTimeout, "keep alive timed out"));
         }
         Ok(())

@@ -124,7 +124,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let is_behind = self.is_behind();
         let node = self.memory.backlog.node();
         // A paused client is not behind, so it would keep the room for as long as its rates make it wait.
-        if self.input.needs_room() && !node.is_exceeded() && !self.is_paced() {
+        if self.input.needs_room() && !node.is_exceeded() && !self.is_paced() && !self.subscribes_too_fast() {
             self.input.reserve_packet();
             self.memory.looks_without_room = 0;
         }

@@ -306,7 +306,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if due < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(due);
             }
-            self.memory.backlog.set_busy(self.waits_for_publishes() || !has_budget_remaining());
+            self.memory.backlog.set_busy(self.waits_for_node() || !has_budget_remaining());
             let is_due = {
                 let wake = tokio::select! {
                     stream = progress(io, &mut self.input, &mut self.output, readable) => Wake::Stream(stream?),
@@ -461,13 +461,13 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn is_readable(&self) -> bool {
         let requests = self.replies.held_requests();
         let has_room = requests.count < HELD_REQUESTS_MAX && requests.bytes <= self.context.limits.held_bytes_max;
-        let is_paused = self.waits_for_publishes() || self.is_paced() || self.waits_for_memory();
+        let is_paused = self.waits_for_node() || self.is_paced() || self.waits_for_memory();
         self.output.has_room() && has_room && !is_paused
     }
 
-    /// Returns whether the client is not read until the node has worked off some of its publishes.
-    fn waits_for_publishes(&self) -> bool {
-        self.holds_too_much() || self.replies.has_pause()
+    /// Returns whether the client is not read until the node has worked off some of its publishes or subscriptions.
+    fn waits_for_node(&self) -> bool {
+        self.holds_too_much() || self.replies.has_pause() || self.subscribes_too_fast()
     }
 
     /// Returns whether the client is paused because it sends too fast.

@@ -12,6 +12,7 @@ use covey_codec::{MqttStr, PacketId, QoS, ReasonCode};
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
+use tokio::time::Instant;
 
 use super::guard::Denied;
 
@@ -72,6 +73,8 @@ struct Queue {
     replies: FuturesOrdered<BoxFuture<'static, (Reply, usize)>>,
     /// Total size of the packets to be answered, in bytes.
     bytes: usize,
+    /// Time since which the first reply is awaited. Only [`Order::Subscription`] has it.
+    since: Option<Instant>,
 }
 
 /// The pending replies of one connection, by [`Order`]; `None` until the first one. The connection bounds them by not
@@ -96,6 +99,9 @@ impl Replies {
         };
         let queue = queue.get_or_insert_default();
         queue.bytes += bytes;
+        if order == Order::Subscription && queue.replies.is_empty() {
+            queue.since = Some(Instant::now());
+        }
         let mut reply = Box::pin(reply.map(move |reply| (reply, bytes)));
         // A publish to transient sessions of this node has its reply at once, and a place among the futures costs more.
         let is_first = order == Order::Publish && queue.replies.is_empty();
@@ -113,6 +119,18 @@ impl Replies {
     /// Returns the other requests that wait for their reply.
     pub(super) fn held_requests(&self) -> Waiting {
         waiting([&self.exchanges, &self.subscriptions])
+    }
+
+    /// Returns the SUBSCRIBEs and UNSUBSCRIBEs among those, and the time since which none of them was answered.
+    pub(super) fn held_subscriptions(&self) -> Option<(Waiting, Instant)> {
+        Some((waiting([&self.subscriptions]), self.subscriptions.as_ref()?.since?))
+    }
+
+    /// Makes [`held_subscriptions`](Self::held_subscriptions) return `None` until the next of them is answered.
+    pub(super) fn ignore_subscriptions(&mut self) {
+        if let Some(queue) = &mut self.subscriptions {
+            queue.since = None;
+        }
     }
 
     /// Returns whether the session has asked for a pause that has not ended.
@@ -139,6 +157,9 @@ impl Replies {
                 .map_or_else(|| queue.replies.poll_next_unpin(cx), |ready| Poll::Ready(Some(ready)));
             if let Poll::Ready(Some((reply, bytes))) = next {
                 queue.bytes -= bytes;
+                if matches!(reply, Reply::SubAck { .. } | Reply::UnsubAck(..)) {
+                    queue.since = Some(Instant::now());
+                }
                 return Poll::Ready(reply);
             }
         }

@@ -25,6 +25,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if !self.output.has_room() {
                 self.output.discard();
             }
+            self.replies.ignore_subscriptions();
             discards |= !self.is_readable();
             let has_more = if discards { self.discard_packets()? } else { self.decode()? };
             if !has_more && !self.read_more(io).await {

@@ -1,6 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE (MQTT 5, 3.8 to 3.11): filters are checked against rules and limits before they reach the
 //! session.
 
+use std::time::Duration;
+
 use covey_codec::packet::{Subscribe, Subscription as Wanted, Unsubscribe};
 use covey_codec::{MqttStr, PacketId, ReasonCode};
 use covey_contract::access::OnDenial;
@@ -15,6 +17,7 @@ use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
 use super::replies::{Order, Reply};
+use crate::budget::ALLOWANCE;
 use crate::session::{Session, Sessions, Subscription};
 
 /// Filters that one packet may always name; more if a session may have more. The limit of a session does not bound a packet,
@@ -22,6 +25,10 @@ use crate::session::{Session, Sessions, Subscription};
 const FILTERS_PER_PACKET: usize = 10_000;
 /// Most filters that the session gets in one call. It adds or removes those of a transient session at once.
 const FILTERS_PER_CALL: usize = 500;
+/// Unanswered SUBSCRIBEs and UNSUBSCRIBEs at which a client's next one is not read while its node is congested.
+const CONGESTED_REQUESTS_MAX: usize = 4;
+/// Time without an answer after which it is read nevertheless. Its shard may be down, and its pings and publishes wait behind the request.
+const CONGESTED_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The answers of the session to the parts of a packet.
 type Parts = FuturesOrdered<BoxFuture<'static, Vec<ReasonCode>>>;
@@ -110,6 +117,20 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         });
         self.replies.push(Order::Subscription, size, reply);
         Ok(())
+    }
+
+    /// Returns whether the next packet is a SUBSCRIBE or UNSUBSCRIBE that waits for the answer to an earlier one (docs/adr/0062-short-queues.md).
+    pub(super) fn subscribes_too_fast(&self) -> bool {
+        self.subscriptions_paused_until().is_some() && self.session.is_congested()
+    }
+
+    /// Returns the time until which a congested node does not read the next packet; `None` if it reads that in any case.
+    pub(super) fn subscriptions_paused_until(&self) -> Option<Instant> {
+        let (held, since) = self.replies.held_subscriptions()?;
+        let is_far_ahead = held.count >= CONGESTED_REQUESTS_MAX || held.bytes > ALLOWANCE;
+        // A packet that has its room is read to its end.
+        (is_far_ahead && self.input.is_subscription_next() && self.input.reserved() == 0)
+            .then(|| since + CONGESTED_PATIENCE)
     }
 
     /// Logs the filters of a SUBACK that a limit has refused. A client of MQTT 3.1.1 cannot tell that from a denial by the rules.

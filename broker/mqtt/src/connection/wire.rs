@@ -121,6 +121,11 @@ impl Input {
         Decoder::announced_publish(&self.bytes).filter(has_begun)
     }
 
+    /// Returns whether the next packet has the type SUBSCRIBE or UNSUBSCRIBE (MQTT 5, 2.1.2).
+    pub(super) fn is_subscription_next(&self) -> bool {
+        self.bytes.first().is_some_and(|header| matches!(header >> 4, 8 | 10))
+    }
+
     /// Returns the protocol version once CONNECT has been decoded that far.
     pub(super) fn version(&self) -> Option<ProtocolVersion> {
         self.decoder.version()

@@ -25,7 +25,7 @@ use crate::session::Registry;
 use crate::shard;
 use crate::state::MetaReplica;
 use crate::transient::{Outgoing, Peers};
-use crate::window::{Dropped, WINDOW_BYTES};
+use crate::window::{Dropped, LARGE_BYTES, WINDOW_BYTES};
 
 /// Reason why a message was sent to no receiver.
 #[derive(Debug)]
@@ -50,7 +50,9 @@ pub(crate) enum Attempt {
 /// publishers have filled the window of a receiver that is down, the other receivers still get it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fill {
-    /// A publish of an open connection.
+    /// A large publish of an open connection. It gets only a part of a shard's window, since all other operations wait behind it.
+    Large,
+    /// Any other publish.
     Window,
     /// A retained message that is stored when its connection ends, and the publishes before it.
     Stored,
@@ -61,9 +63,21 @@ pub(crate) enum Fill {
 }
 
 impl Fill {
-    fn bytes(self) -> usize {
+    /// Returns the fill for a publish of an open connection.
+    pub(crate) fn of(message: &Message) -> Self {
+        if message::size(message) > LARGE_BYTES { Self::Large } else { Self::Window }
+    }
+
+    /// Returns the fill for the next shard of a message. Only the first one paces a large message: the parts of several shards might
+    /// never have room at the same time.
+    fn take_for_shard(&mut self) -> Self {
+        std::mem::replace(self, if *self == Self::Large { Self::Window } else { *self })
+    }
+
+    /// Returns the bytes in a window above which the message waits.
+    pub(crate) fn bytes(self) -> usize {
         match self {
-            Self::Window => WINDOW_BYTES,
+            Self::Large | Self::Window => WINDOW_BYTES,
             Self::Stored => WINDOW_BYTES / 2 * 3,
             Self::Will | Self::UnqueuedWill => WINDOW_BYTES * 2,
         }
@@ -74,6 +88,8 @@ impl Fill {
 struct Receivers {
     shards: Matches<ShardId, QoS>,
     peers: Vec<(Arc<Outgoing>, QoS)>,
+    /// The fill by which all of them have room.
+    fill: Fill,
 }
 
 /// Finds the receivers of a message and sends it to them.
@@ -117,14 +133,14 @@ impl Router {
     }
 
     /// Returns a full window for which the message would have to wait; `None` if there is none, or no lease to tell.
-    pub(crate) fn full_window_for(&self, message: &Message, epoch: NodeEpoch) -> Option<Budget> {
+    pub(crate) fn full_window_for(&self, message: &Message, fill: Fill, epoch: NodeEpoch) -> Option<Budget> {
         // Usually none is full, and then the message need not be matched twice.
         let is_any_full =
-            || self.shards.iter().any(|shard| shard.window().is_exceeded()) || self.peers.has_full_window();
+            || self.shards.iter().any(|shard| shard.full_window(fill).is_some()) || self.peers.has_full_window();
         if message.qos == QoS::AtMostOnce || !is_any_full() {
             return None;
         }
-        match self.receivers(&Name::borrowed(&message.topic).ok()?, message.qos, Fill::Window, epoch) {
+        match self.receivers(&Name::borrowed(&message.topic).ok()?, message.qos, fill, epoch) {
             Err(Unrouted::NoRoom(window)) => Some(window),
             Ok(_) | Err(Unrouted::NoLease) => None,
         }
@@ -160,7 +176,7 @@ impl Router {
     ) -> Result<PendingAck, Unrouted> {
         let mut pending = PendingAck::default();
         let Ok(name) = Name::borrowed(&message.topic) else { return Ok(pending) };
-        let receivers = self.receivers(&name, message.qos, Fill::Window, epoch)?;
+        let receivers = self.receivers(&name, message.qos, Fill::of(message), epoch)?;
         if !receivers.shards.is_empty() || !receivers.peers.is_empty() {
             pending = self.send(receivers, &message::publication(message, publisher), Attempt::First, epoch);
         }
@@ -188,15 +204,16 @@ impl Router {
         }
         let keeping = shards.iter().filter(|(_, qos)| is_kept(*qos)).filter_map(|(id, _)| self.shards.get(id.index()));
         let of_peers = peers.iter().filter(|(_, qos)| is_kept(*qos)).map(|(peer, _)| peer.window());
-        if let Some(full) =
-            keeping.map(|shard| shard.window()).chain(of_peers).find(|window| window.used() > fill.bytes())
+        let of_peers = of_peers.filter(|window| window.used() > fill.bytes());
+        let mut next = fill;
+        if let Some(full) = keeping.filter_map(|shard| shard.full_window(next.take_for_shard())).chain(of_peers).next()
         {
             return Err(Unrouted::NoRoom(full.clone()));
         }
-        Ok(Receivers { shards, peers })
+        Ok(Receivers { shards, peers, fill })
     }
 
-    fn send(&self, receivers: Receivers, message: &Publication, attempt: Attempt, epoch: NodeEpoch) -> PendingAck {
+    fn send(&self, mut receivers: Receivers, message: &Publication, attempt: Attempt, epoch: NodeEpoch) -> PendingAck {
         let mut pending = PendingAck::default();
         if receivers.shards.iter().any(|(_, qos)| message.qos.min(*qos) == QoS::AtMostOnce) {
             self.broadcasts.charge_turn(&message.topic);
@@ -204,7 +221,9 @@ impl Router {
         for (id, qos) in receivers.shards {
             let Some(shard) = self.shards.get(id.index()) else { continue };
             if qos.min(message.qos) > QoS::AtMostOnce {
-                pending.shards.push((id, shard.enqueue(epoch, message.clone(), attempt)));
+                pending
+                    .shards
+                    .push((id, shard.enqueue(epoch, message.clone(), attempt, receivers.fill.take_for_shard())));
                 continue;
             }
             // QoS 0 needs no commit.

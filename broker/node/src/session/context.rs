@@ -45,6 +45,8 @@ pub(crate) struct SessionContext {
     pub(crate) observer: Arc<dyn Observer>,
     /// Counts the bytes that connections hold.
     pub(crate) budget: Budget,
+    /// Counts the SUBSCRIBEs and UNSUBSCRIBEs of durable sessions that have no answer.
+    pub(crate) request_window: Budget,
     /// Publishes that wait for their acknowledgement.
     pub(crate) unanswered: Unanswered,
     /// Lets wills wait for the publishes of their connections.

@@ -246,6 +246,10 @@ impl Session for NodeSession {
         })
     }
 
+    fn is_congested(&self) -> bool {
+        self.context.request_window.is_exceeded() && self.local.is_durable()
+    }
+
     fn revoke(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
         let (session, unsubscribed) = (self.clone(), self.unsubscribe(filters.clone()));
         unsubscribed

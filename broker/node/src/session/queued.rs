@@ -37,6 +37,7 @@ struct Committed {
     /// Receives the result.
     routed: oneshot::Sender<Routed>,
     permit: Permit,
+    fill: Fill,
     /// Payload of a QoS 0 message, which has its charge. The connection is charged for the others.
     charged: Option<Bytes>,
 }
@@ -198,16 +199,18 @@ impl NodeSession {
     ///
     /// Returns `false` if the connection or the epoch ends first, and `None` if an earlier publish was dropped: no later one may be routed then.
     async fn until_admitted(&self, message: &Message, commits: &mut Commits) -> Option<bool> {
-        let full_window = || {
+        let full_window = |fill| {
             let of_retained =
                 Some(self.context.retained.window()).filter(|window| message.retain && window.is_exceeded());
-            of_retained.cloned().or_else(|| self.context.router.full_window_for(message, self.local.epoch))
+            of_retained.cloned().or_else(|| self.context.router.full_window_for(message, fill, self.local.epoch))
         };
-        while let Some(window) = full_window() {
+        let mut fill = Fill::of(message);
+        while let Some(window) = full_window(fill) {
             // The publishes before it may need no room there.
             self.route_all(commits).await?;
-            if self.until_room(&window).await.is_none() {
-                return Some(false);
+            match self.until_room(&window, fill).await {
+                Some(next) => fill = next,
+                None => return Some(false),
             }
         }
         Some(self.until_leased().await.is_some())
@@ -234,7 +237,7 @@ impl NodeSession {
 
     /// Routes a publish and answers its sender.
     async fn route_committed(&self, committed: Committed, commits: &mut Commits) -> Option<()> {
-        let mut fill = Fill::Window;
+        let mut fill = committed.fill;
         let routed = match committed.publish {
             Ok((publication, attempt, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
@@ -251,13 +254,15 @@ impl NodeSession {
                         }
                     }
                     Err(Unrouted::NoLease) => {}
-                    Err(Unrouted::NoRoom(window)) if self.until_room(&window).await.is_some() => {}
-                    // The connection has ended. New subscribers will get a message that is being stored, so present ones have to get it
-                    // too, and behind the publishes before it.
-                    Err(Unrouted::NoRoom(_)) if fill == Fill::Window && self.queue.lock().retaining.has_unrouted() => {
-                        fill = Fill::Stored;
+                    Err(Unrouted::NoRoom(window)) => {
+                        fill = match self.until_room(&window, fill).await {
+                            Some(fill) => fill,
+                            // The connection has ended. New subscribers will get a message that is being stored, so present ones have to
+                            // get it too, and behind the publishes before it.
+                            None if fill != Fill::Stored && self.queue.lock().retaining.has_unrouted() => Fill::Stored,
+                            None => return None,
+                        };
                     }
-                    Err(Unrouted::NoRoom(_)) => return None,
                 }
             },
             Err(routed) => routed,
@@ -285,13 +290,17 @@ impl NodeSession {
         }
     }
 
-    /// Waits until a window has room. Returns `None` if the connection ends first: what waits was not acknowledged, and a client
-    /// that connects again and again must not leave more behind each time.
-    async fn until_room(&self, window: &Budget) -> Option<()> {
+    /// Waits until a window has room, and returns the fill for the next attempt.
+    ///
+    /// Returns `None` if the connection ends first: what waits was not acknowledged, and a client that connects again and again must not leave
+    /// more behind each time. A large publish first tries the whole window, unless the node has closed the connection.
+    async fn until_room(&self, window: &Budget, fill: Fill) -> Option<Fill> {
         tokio::select! {
             biased;
-            () = window.relieved() => Some(()),
-            () = self.local.events.closed() => None,
+            () = window.relieved() => Some(fill),
+            () = self.local.events.closed() => {
+                (fill == Fill::Large && self.queue.lock().has_ended_as_owner).then_some(Fill::Window)
+            }
         }
     }
 
@@ -308,6 +317,7 @@ impl NodeSession {
                 write = Some(self.store(&message, &publication, refusal));
             }
         }
+        let fill = Fill::of(&message);
         let (session, charged) = (self.clone(), (message.qos == QoS::AtMostOnce).then_some(message.payload));
         Box::pin(async move {
             if let Some(reservation) = &mut reservation {
@@ -321,7 +331,7 @@ impl NodeSession {
                 session.queue.lock().retaining.refused.insert(publication.topic.clone());
             }
             let publish = attempt.map(|attempt| (publication, attempt, retaining));
-            Some(Committed { publish, routed, permit, charged })
+            Some(Committed { publish, routed, permit, fill, charged })
         })
     }
 

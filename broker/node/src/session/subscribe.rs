@@ -38,7 +38,8 @@ impl NodeSession {
         if !self.local.is_durable() {
             return request;
         }
-        let (session, charge) = (self.clone(), self.context.budget.charge(bytes));
+        let session = self.clone();
+        let charges = [&self.context.budget, &self.context.request_window].map(|budget| budget.charge(bytes));
         let (answer, answered) = oneshot::channel();
         let running = async move {
             let codes = tokio::select! {
@@ -46,7 +47,7 @@ impl NodeSession {
                 codes = request => codes,
                 () = session.until_given_up() => return,
             };
-            drop(charge);
+            drop(charges);
             reply(answer, codes);
         };
         self.spawn("change of subscriptions", self.context.deferred_ends.track_future(running));

@@ -20,6 +20,11 @@ fn large(topic: &str, qos: QoS) -> Message {
     Message { qos, ..message(topic, &"x".repeat(256 << 10)) }
 }
 
+/// Sends about this many bytes to the topic `down`, in messages that are small enough to fill a whole window.
+fn send_small(session: &impl Session, bytes: usize) {
+    (0..bytes / 3300).for_each(|_| drop(session.publish(message("down", &"x".repeat(3020)), None)));
+}
+
 /// Returns client ids of a shard.
 pub(crate) fn clients_of(shard: u16, name: &str) -> impl Iterator<Item = String> {
     let ids = (0..).map(move |number| format!("{name}-{number}"));
@@ -119,10 +124,10 @@ async fn a_retained_message_whose_connection_ends_at_a_full_window_is_stored_onl
     let retained = |topic| Message { retain: true, ..message(topic, "on") };
     let stored = || cluster.node(here).retained_size().0;
 
-    // All wait behind the SUBSCRIBE, so the retained message is stored before the small ones have filled the window.
+    send_small(&early.session, (8 << 20) - 80_000);
+    // These wait behind the SUBSCRIBE, so the retained message is stored before they have filled the window.
     let unanswered = early.session.subscribe(vec![filter("unused")]);
-    (1..WINDOW).for_each(|_| drop(early.session.publish(large("down", QoS::AtLeastOnce), None)));
-    (0..30).for_each(|_| drop(early.session.publish(message("down", &"x".repeat(15_000)), None)));
+    send_small(&early.session, 190_000);
     drop((early.session.publish(retained("state"), None), unanswered));
     until("it is stored", || stored() == 1).await;
     drop(late.session.publish(retained("down"), None));
@@ -152,7 +157,7 @@ async fn a_will_does_not_wait_for_a_window_that_publishers_have_filled() {
     // Any of these nodes may lead the shard of the device.
     for (ordinal, id) in (0..5).filter(|ordinal| !stopped.contains(ordinal)).zip(clients_of(sound, "publisher")) {
         let publisher = cluster.admitted(ordinal, &id).await;
-        (0..=WINDOW).for_each(|_| drop(publisher.session.publish(large("down", QoS::AtLeastOnce), None)));
+        send_small(&publisher.session, 9 << 20);
     }
     let id = clients_of(sound, "device").next().unwrap();
     let device = || ConnectRequest { will: Some(message("state", "offline")), ..request(&id, 600) };

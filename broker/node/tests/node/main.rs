@@ -29,6 +29,7 @@ mod routes;
 mod sessions;
 mod shard_links;
 mod shares;
+mod short_queues;
 mod takeover;
 mod test_cluster;
 mod will_order;

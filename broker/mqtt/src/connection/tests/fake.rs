@@ -68,6 +68,8 @@ pub(super) struct Fake {
     serving: AtomicBool,
     /// If set, `has_room` returns `false`.
     full: AtomicBool,
+    /// The result of `is_congested`.
+    pub(super) congested: AtomicBool,
     /// Of all sessions, on a node with a budget of 1 MiB.
     pub(super) backlog: Backlog,
     scheduler: Scheduler,
@@ -91,7 +93,7 @@ impl Default for Fake {
         };
         let backlog = Backlog::new(Budget::new(1 << 20));
         let (serving, full) = (AtomicBool::new(true), AtomicBool::new(false));
-        Self { state: Mutex::new(state), serving, full, backlog, scheduler: Scheduler::new(1) }
+        Self { state: Mutex::new(state), serving, full, congested: false.into(), backlog, scheduler: Scheduler::new(1) }
     }
 }
 
@@ -237,6 +239,10 @@ impl Session for FakeSession {
     fn unsubscribe(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
         let reasons = filters.iter().map(|_| ReasonCode::Success).collect();
         self.0.answer(Call::Unsubscribe(filters), reasons)
+    }
+
+    fn is_congested(&self) -> bool {
+        self.0.congested.load(Ordering::SeqCst)
     }
 
     fn acknowledge_all(&self, packet_ids: &[PacketId]) {

@@ -1,10 +1,13 @@
 //! SUBSCRIBE and UNSUBSCRIBE (3.8 to 3.11), and subscriptions whose rules change.
 
+use std::sync::atomic::Ordering;
+
 use covey_codec::packet::{
     AckProperties, Connect, Disconnect, RetainHandling, Subscribe, SubscribeProperties, Subscription as Wanted,
     SubscriptionOptions, UnsubAck,
 };
 use covey_codec::{Packet, QoS, ReasonCode};
+use tokio::time::sleep;
 
 use super::client::{connect, id, subscribe, text, unsubscribe};
 use super::counts::Count;
@@ -292,4 +295,49 @@ async fn the_session_gets_the_filters_of_a_long_packet_in_parts_and_the_client_o
     };
     assert_eq!(bench.fake.calls().into_iter().map(length).collect::<Vec<_>>(), [500, 500, 100, 500, 500, 100]);
     assert_eq!(subscribed(&bench), texts);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_congested_node_reads_a_few_requests_and_then_one_for_each_answer() {
+    for (is_congested, filters, read) in [(false, 1, [8, 8]), (true, 1, [4, 5]), (true, 200, [1, 2])] {
+        let bench = Bench::new();
+        let mut client = bench.connect(V5).await;
+        bench.fake.set(|state| state.hold = true);
+        bench.fake.congested.store(is_congested, Ordering::SeqCst);
+        client.send_all((1..=8).map(|packet| subscribe(packet, &vec![("a", QOS1); filters]))).await;
+        for (position, requests) in read.into_iter().enumerate() {
+            client.expect_silence(SECOND).await;
+            assert_eq!(subscribed(&bench).len(), requests * filters);
+            bench.fake.complete(position);
+            client.suback().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_congested_node_holds_up_other_packets_only_behind_a_request_and_for_five_seconds() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    bench.fake.set(|state| state.hold = true);
+    bench.fake.congested.store(true, Ordering::SeqCst);
+    client.send_all((1..=4).map(|packet| unsubscribe(packet, &["a"]))).await;
+    client.ping().await;
+    client.send_all((5..=20).map(|packet| unsubscribe(packet, &["a"])).chain([Packet::PingReq])).await;
+    client.expect_silence(SECOND * 49 / 10).await;
+    assert_eq!(client.recv().await, Packet::PingResp);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_congested_node_handles_the_waiting_requests_of_a_client_that_has_closed() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    bench.fake.set(|state| state.hold = true);
+    bench.fake.congested.store(true, Ordering::SeqCst);
+    client.send_all((1..=8).map(|packet| subscribe(packet, &[("a", QOS1)]))).await;
+    client.expect_silence(SECOND).await;
+    drop(client);
+    // The write of this SUBACK fails.
+    bench.fake.complete(0);
+    sleep(SECOND).await;
+    assert_eq!(subscribed(&bench).len(), 8);
 }

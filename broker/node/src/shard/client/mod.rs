@@ -31,8 +31,8 @@ use self::serve::Search;
 use super::link::{Link, LinkSender};
 use super::wire::{Acknowledgement, Flush, FromShard, HeldSession, SharedDelivery, ToShard};
 use crate::membership::FormatLevel;
-use crate::publish::Attempt;
 use crate::publish::message::with_retained_index;
+use crate::publish::{Attempt, Fill};
 use crate::window::{self, Dropped};
 
 /// Bytes that a message is charged in the window for each inbox that it is expected to reach, beyond the first. So the full windows of
@@ -80,6 +80,8 @@ pub(crate) struct ShardClient {
     state: Mutex<State>,
     /// Counts the messages without an outcome.
     window: Budget,
+    /// Counts those of them with [`Fill::Large`].
+    large_window: Budget,
     /// Counts the QoS 0 messages that the leader or its stream has not taken.
     qos0_window: Budget,
     /// Counts the calls without an answer that join or leave a share. Their sessions are in other shards, so their clients can connect
@@ -99,7 +101,7 @@ struct State {
     /// Number of the last `Enqueue` of this epoch.
     number: u64,
     /// Messages without an outcome, by number. Boxed like the calls, since each removal of the oldest moves its neighbours.
-    enqueues: BTreeMap<u64, (Box<Enqueue>, oneshot::Sender<Outcome>, Charge)>,
+    enqueues: BTreeMap<u64, (Box<Enqueue>, oneshot::Sender<Outcome>, Charges)>,
     /// Moving average of the charge for the inboxes that recent messages have matched, in bytes.
     fan_out_bytes: usize,
     /// Id of the last call, from 1; it is not reset, so a late answer of an earlier epoch matches no call.
@@ -119,6 +121,9 @@ struct State {
     /// Cancelled at a new epoch: the current link is closed.
     stale: CancellationToken,
 }
+
+/// Room of a message in the window, and in that of large messages.
+type Charges = (Charge, Option<Charge>);
 
 /// An operation that waits for its answer.
 #[derive(Debug)]
@@ -168,6 +173,7 @@ impl ShardClient {
             transfer_time: covey_raft::transfer_time(max_packet_size),
             state: Mutex::default(),
             window: window::window(),
+            large_window: Budget::new(window::LARGE_WINDOW_BYTES),
             qos0_window: window::window(),
             membership_window: window::window(),
             claim_turns: ClaimTurns::default(),
@@ -175,9 +181,12 @@ impl ShardClient {
         })
     }
 
-    /// Returns the window of the messages without an outcome. Publishers wait while it is exceeded.
-    pub(crate) fn window(&self) -> &Budget {
-        &self.window
+    /// Returns the window for which a message has to wait; `None` if it has room.
+    pub(crate) fn full_window(&self, fill: Fill) -> Option<&Budget> {
+        if fill == Fill::Large && self.large_window.is_exceeded() {
+            return Some(&self.large_window);
+        }
+        Some(&self.window).filter(|window| window.used() > fill.bytes())
     }
 
     /// Returns the window of the calls that join or leave a share. SUBSCRIBE and UNSUBSCRIBE wait while it is exceeded.
@@ -200,6 +209,7 @@ impl ShardClient {
         epoch: NodeEpoch,
         publication: Publication,
         attempt: Attempt,
+        fill: Fill,
     ) -> oneshot::Receiver<Outcome> {
         let (answer, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -211,7 +221,9 @@ impl ShardClient {
         let floor = state.enqueues.first_key_value().map_or(number, |(lowest, _)| *lowest);
         // The room beyond the window is for wills and for messages whose connection has ended, which cannot wait with it.
         let fan_out_bytes = if self.window.is_exceeded() { 0 } else { state.fan_out_bytes };
-        let charge = self.window.charge(window::size(&publication) + fan_out_bytes);
+        let size = window::size(&publication);
+        let charges =
+            (self.window.charge(size + fan_out_bytes), (fill == Fill::Large).then(|| self.large_window.charge(size)));
         let enqueue = Enqueue { sender: SenderSeq { node: self.node, epoch, number, floor }, publication };
         state.waiting.get_or_insert_with(Instant::now);
         if attempt == Attempt::Repeated {
@@ -223,7 +235,7 @@ impl ShardClient {
             let message = &enqueue.publication;
             state.send(|| ToShard::qos0(message, with_retained_index(message), Qos0Receivers::SubscribedAtQos0));
         }
-        state.enqueues.insert(number, (Box::new(enqueue), answer, charge));
+        state.enqueues.insert(number, (Box::new(enqueue), answer, charges));
         receiver
     }
 

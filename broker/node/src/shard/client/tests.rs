@@ -24,9 +24,9 @@ fn the_window_takes_fewer_messages_while_they_match_many_inboxes() {
         (ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0), NodeEpoch::FIRST);
     client.reset(Some(epoch));
     let fill_and_answer = |matched| {
-        while !client.window().is_exceeded() {
+        while client.full_window(Fill::Window).is_none() {
             let publication = crate::publish::message::of_broker(crate::publish::message::text("a"), "1".into());
-            drop(client.enqueue(epoch, publication, Attempt::First));
+            drop(client.enqueue(epoch, publication, Attempt::First, Fill::Window));
         }
         let numbers: Vec<u64> = client.state.lock().enqueues.keys().copied().collect();
         numbers
@@ -106,7 +106,7 @@ async fn a_new_leader_gets_a_disconnect_before_the_messages_and_a_broken_connect
     let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0);
     client.reset(Some(NodeEpoch::FIRST));
     let message = crate::publish::message::of_broker(crate::publish::message::text("a"), "1".into());
-    drop(client.enqueue(NodeEpoch::FIRST, message, Attempt::First));
+    drop(client.enqueue(NodeEpoch::FIRST, message, Attempt::First, Fill::Window));
     for (name, drop_will, expiry) in
         [("broken", false, None), ("disconnect", true, None), ("expiry", false, Some(1)), ("returned", false, None)]
     {

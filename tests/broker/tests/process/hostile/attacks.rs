@@ -1,12 +1,13 @@
 //! What hostile clients do. An attacker repeats one round until the attack is over.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use covey_codec::packet::{
-    Ack, Connect, Publish, PublishProperties, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
+    Ack, Connect, Publish, PublishProperties, SubAck, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
 };
 use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, encode};
 use covey_tests::Result;
@@ -22,6 +23,8 @@ use ProtocolVersion::{V5, V311};
 const HUGE: [u8; 4] = [0xFF, 0xFF, 0xFF, 0x7F];
 /// Publishes that an MQTT 5 client may have unacknowledged.
 const RECEIVE_MAXIMUM: u16 = 64;
+/// Bytes of payloads that a member of [`Crowd::Echoing`] has unacknowledged.
+const ECHO_BYTES: usize = 200_000;
 /// Topic of floods.
 const FLOODED: &str = "hostile/flood";
 
@@ -38,6 +41,8 @@ pub(super) struct Target {
     pub(super) requests: Vec<String>,
     /// Sockets that attackers have opened.
     pub(super) opened: AtomicUsize,
+    /// PUBACKs and SUBACKs that a crowd has got.
+    pub(super) answered: Arc<AtomicUsize>,
 }
 
 /// One kind of attack.
@@ -98,10 +103,10 @@ impl Attack {
     }
 }
 
-/// Connections that all publish small messages, as fast as the broker takes them.
+/// Connections that all publish or subscribe, as fast as the broker answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Crowd {
-    /// The messages have QoS 0 and no subscriber.
+    /// They publish small messages that have QoS 0 and no subscriber.
     Publishers,
     /// All members subscribe to them, with transient sessions.
     Transient,
@@ -109,21 +114,38 @@ pub(super) enum Crowd {
     Durable,
     /// The same at QoS 1.
     Acknowledging,
+    /// Each has a durable session, and sends itself payloads of this many bytes at QoS 1.
+    Echoing(usize),
+    /// Each has a durable session, and repeats a SUBSCRIBE.
+    Subscribing,
 }
 
 impl Crowd {
     /// Connects a member, and returns its attack. That ends with its connection.
     pub(super) async fn connect(self, target: &Target, member: usize) -> Result<impl Future<Output = ()> + use<>> {
-        let mut stream = target.session(V5, member, matches!(self, Self::Durable | Self::Acknowledging)).await?;
-        let qos = if self == Self::Acknowledging { QoS::AtLeastOnce } else { QoS::AtMostOnce };
+        let mut stream = target.session(V5, member, !matches!(self, Self::Publishers | Self::Transient)).await?;
+        let (topic, qos) = match self {
+            Self::Publishers | Self::Transient | Self::Durable => (FLOODED.to_owned(), QoS::AtMostOnce),
+            Self::Acknowledging => (FLOODED.to_owned(), QoS::AtLeastOnce),
+            Self::Echoing(_) | Self::Subscribing => (format!("hostile/{member}"), QoS::AtLeastOnce),
+        };
         if self != Self::Publishers {
-            exchange(&mut stream, &subscribe(1, std::iter::once(FLOODED.to_owned()), qos)?, 6).await?;
+            exchange(&mut stream, &subscribe(1, std::iter::once(topic.clone()), qos)?, 6).await?;
         }
-        if self == Self::Acknowledging {
-            return Ok(acknowledged_flood(stream).map(drop).left_future());
-        }
-        let (deliveries, publishes) = stream.into_split();
-        Ok(flooding(publishes, deliveries)?.right_future())
+        let (size, window) = match self {
+            Self::Publishers | Self::Transient | Self::Durable => {
+                let (deliveries, publishes) = stream.into_split();
+                return Ok(flooding(publishes, deliveries)?.right_future());
+            }
+            Self::Acknowledging => (20, 20),
+            Self::Echoing(size) => (size, u16::try_from((ECHO_BYTES / size).clamp(1, 20))?),
+            Self::Subscribing => (0, 250),
+        };
+        let request = move |number| match self {
+            Self::Subscribing => subscribe(number, std::iter::once(topic.clone()), qos),
+            _ => publish(&topic, qos, number, size, false, V5),
+        };
+        Ok(acknowledged_flood(stream, window, request, target.answered.clone()).map(drop).left_future())
     }
 }
 
@@ -295,20 +317,29 @@ fn flooding<W: AsyncWrite + Unpin, R: AsyncRead + Unpin>(
     })
 }
 
-/// Keeps 20 publishes of QoS 1 unacknowledged, and acknowledges all deliveries.
-async fn acknowledged_flood(mut stream: TcpStream) -> Result<()> {
-    let numbered = |number| publish(FLOODED, QoS::AtLeastOnce, number, 20, false, V5);
+/// Keeps a window of requests unanswered, and acknowledges all deliveries. `request` encodes the one with a packet id.
+async fn acknowledged_flood(
+    mut stream: TcpStream,
+    window: u16,
+    request: impl Fn(u16) -> Result<Bytes>,
+    answered: Arc<AtomicUsize>,
+) -> Result<()> {
     let (mut input, mut output) = (BytesMut::with_capacity(8 << 10), BytesMut::new());
-    for number in 1..=20 {
-        output.extend_from_slice(&numbered(number)?);
+    for number in 1..=window {
+        output.extend_from_slice(&request(number)?);
     }
-    let mut decoder = Decoder::client(V5, 1024);
+    let (mut decoder, (mut reader, mut writer)) = (Decoder::client(V5, 1 << 20), stream.split());
     loop {
-        stream.write_all_buf(&mut output).await?;
-        anyhow::ensure!(stream.read_buf(&mut input).await? > 0, "closed");
+        tokio::select! {
+            written = writer.write_buf(&mut output), if !output.is_empty() => drop(written?),
+            read = reader.read_buf(&mut input) => anyhow::ensure!(read? > 0, "closed"),
+        }
         while let Some(packet) = decoder.decode(&mut input)? {
             match packet {
-                Packet::PubAck(ack) => output.extend_from_slice(&numbered(ack.packet_id.get())?),
+                Packet::PubAck(Ack { packet_id, .. }) | Packet::SubAck(SubAck { packet_id, .. }) => {
+                    answered.fetch_add(1, Ordering::Relaxed);
+                    output.extend_from_slice(&request(packet_id.get())?);
+                }
                 Packet::Publish(Publish { packet_id: Some(id), .. }) => {
                     encode(&Packet::PubAck(Ack::success(id)), V5, &mut output)?;
                 }

@@ -1,6 +1,7 @@
 //! Hundreds or thousands of busy connections of one user on a cluster of three. The brokers keep their leases and their leaderships, and
-//! serve another user (docs/adr/0055-scheduler.md, docs/adr/0057-broadcasts.md).
+//! serve another user (docs/adr/0055-scheduler.md, docs/adr/0057-broadcasts.md, docs/adr/0062-short-queues.md).
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_tests::Result;
@@ -53,8 +54,10 @@ async fn p99_beside(crowd: Crowd, members: usize, brokers: usize, threads: &str)
 
     let mut attackers: JoinSet<()> = attacks.into_iter().collect();
     sleep(duration()?).await;
-    let p99 = probe.p99().await?;
-    println!("{members} of {crowd:?} on {brokers} brokers, {threads} threads: p99 {calm:?} before, {p99:?} during");
+    let (answers, p99) = (target.answered.load(Ordering::Relaxed), probe.p99().await?);
+    println!(
+        "{members} of {crowd:?} on {brokers} brokers, {threads} threads: p99 {calm:?} before, {p99:?} during; {answers} answers"
+    );
     // The broker closes members that fall behind while its budget is exceeded.
     let closed = std::iter::from_fn(|| attackers.try_join_next()).count();
     assert!(closed < members / 2, "the attack has ended early: {closed} connections are closed");
@@ -84,5 +87,17 @@ async fn a_crowd_that_publishes_to_itself_does_not_stall_a_broker() -> Result<()
 #[tokio::test]
 async fn a_crowd_of_durable_sessions_that_broadcast_does_not_stall_a_cluster() -> Result<()> {
     assert!(p99_beside(Crowd::Acknowledging, 600, 3, "1").await? < Duration::from_secs(3));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_crowd_with_large_messages_does_not_stall_a_cluster() -> Result<()> {
+    assert!(p99_beside(Crowd::Echoing(200_000), 600, 3, "1").await? < Duration::from_secs(3));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_crowd_that_keeps_subscribing_does_not_stall_a_cluster() -> Result<()> {
+    assert!(p99_beside(Crowd::Subscribing, 600, 3, "1").await? < Duration::from_secs(1));
     Ok(())
 }
