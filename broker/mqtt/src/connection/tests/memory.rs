@@ -1,13 +1,14 @@
 //! Connections on a node whose budget of memory is exceeded.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use covey_codec::packet::{Publish, PublishProperties};
 use covey_codec::{Packet, QoS, ReasonCode, encode};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::client::{Client, connect, publish, subscribe, text};
+use super::client::{Client, connect, publish, subscribe, text, unsubscribe};
 use super::counts::Count;
 use super::deliver::delivery;
 use super::fake::Call;
@@ -252,4 +253,26 @@ async fn a_small_packet_with_many_filters_ends_its_connection_while_the_budget_i
     client.suback().await;
     client.send(subscribe(2, &[("a", QoS::AtMostOnce); 200])).await;
     client.expect_end(ReasonCode::QuotaExceeded).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_congested_node_gives_a_waiting_request_no_room_but_reads_one_that_has_it() {
+    let filter = "a".repeat(50);
+    let request = encoded(&unsubscribe(5, &vec![filter.as_str(); LARGE / 50]));
+    let (head, rest) = request.split_at(LARGE / 2);
+    for has_room in [false, true] {
+        let bench = bench();
+        let mut client = Client::new(bench.stream(1024), V5);
+        client.send(Packet::Connect(Box::new(connect(V5)))).await;
+        client.connack().await;
+        bench.fake.set(|state| state.hold = true);
+        client.send_all((1..=4).map(|packet| unsubscribe(packet, &["a"]))).await;
+        // Without room the node reads enough of the packet to ask for it.
+        let others = others(&bench, usize::from(!has_room));
+        assert_eq!(timeout(SECOND, client.send_bytes(head)).await.is_ok(), has_room);
+        bench.fake.congested.store(true, Ordering::SeqCst);
+        drop(others);
+        assert_eq!(timeout(2 * SECOND, client.send_bytes(rest)).await.is_ok(), has_room);
+        assert_eq!(used(&bench) > LARGE, has_room);
+    }
 }

@@ -341,3 +341,19 @@ async fn a_congested_node_handles_the_waiting_requests_of_a_client_that_has_clos
     sleep(SECOND).await;
     assert_eq!(subscribed(&bench).len(), 8);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_a_congested_node_leaves_unread_keeps_its_client_alive() {
+    // The request and the end of the keep alive come at the same time, and the connection takes either one first.
+    for _ in 0..32 {
+        let bench = Bench::new();
+        let mut client = bench.connect_with(Connect { keep_alive: 2, ..connect(V5) }).await;
+        bench.fake.set(|state| state.hold = true);
+        bench.fake.congested.store(true, Ordering::SeqCst);
+        client.send_all((1..=4).map(|packet| unsubscribe(packet, &["a"]))).await;
+        sleep(3 * SECOND).await;
+        client.send_all([unsubscribe(5, &["a"]), Packet::PingReq]).await;
+        client.expect_silence(SECOND * 19 / 10).await;
+        assert_eq!(client.recv().await, Packet::PingResp);
+    }
+}
