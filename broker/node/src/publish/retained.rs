@@ -144,20 +144,20 @@ impl RetainedMessages {
         *self.numbers.lock() = (epoch, 0);
     }
 
-    /// Queues a write of the connection `owner`. `empty` tells that the payload is empty, which deletes the retained message. The
-    /// receiver resolves to the log index and the outcome, or to an error if the epoch is over first.
+    /// Queues a write of the connection `owner` of the client id `publisher`. `empty` tells that the payload is empty, which deletes the
+    /// retained message. The receiver resolves to the log index and the outcome, or to an error if the epoch is over first.
     ///
     /// Writes to one topic, and those of one publisher, are committed in the order of the calls, but see
     /// [`split_by_limit`](Self::split_by_limit).
     pub(crate) fn store(
         &self,
         epoch: NodeEpoch,
+        publisher: &str,
         owner: OwnerEpoch,
         message: &Publication,
         empty: bool,
         refusal: Refusal,
     ) -> Stored {
-        let publisher = message.publisher.as_deref().unwrap_or_default();
         let body = if empty { message.body.clone() } else { with_publisher(&message.body, publisher) };
         let mut write = self.write(epoch, message, empty, self.window.attach(body, window::size(message)));
         if message.once.is_some() && self.format_level.is_at_least(FormatLevel::FINAL_RETAINED_REFUSALS) {
@@ -166,7 +166,7 @@ impl RetainedMessages {
         if self.format_level.is_at_least(FormatLevel::RETAINED_FENCES) {
             write.token = Some(FencingToken { key: fence_key(publisher, &message.topic), owner });
         }
-        self.queue(write, message.publisher.clone())
+        self.queue(write, Some(publisher.into()))
     }
 
     /// Does the same for a will. It counts in the window of its leader, and must not keep publishers out of this one.

@@ -340,7 +340,8 @@ impl NodeSession {
         RetainedWrite::request(message, self.queue.lock().waiting(), |newest| {
             let newest = newest.map(|newest| message::publication(newest, &self.local.client));
             let stored = newest.as_ref().unwrap_or(publication);
-            self.context.retained.store(self.local.epoch, self.local.owner, stored, message.payload.is_empty(), refusal)
+            let (local, is_empty) = (&self.local, message.payload.is_empty());
+            self.context.retained.store(local.epoch, &local.client, local.owner, stored, is_empty, refusal)
         })
     }
 
