@@ -88,9 +88,11 @@ func (s *scenario) prepare() {
 func (s *scenario) remove() {
 	s.Helper()
 	if s.kubectl("get", "namespace", s.namespace, "--ignore-not-found", "-o", "name") != "" {
-		// Foreground: a namespace that still has pods waits for half of their grace period before it looks again.
-		s.kubectl("delete", "-n", s.namespace, "mqttclusters,mqttusers,mqttacls", "--all", "--cascade=foreground", "--timeout=120s")
-		s.kubectl("delete", "namespace", s.namespace, "--timeout=120s")
+		s.kubectl("delete", "-n", s.namespace, "mqttclusters,mqttusers,mqttacls", "--all", "--timeout=120s")
+		// A namespace that still has pods waits for half of their grace period before it looks again.
+		s.kubectl("delete", "-n", s.namespace, "statefulsets,deployments,replicasets", "--all", "--wait=false")
+		s.kubectl("delete", "-n", s.namespace, "pods,persistentvolumeclaims", "--all", "--grace-period=1", "--timeout=120s")
+		s.kubectl("delete", "namespace", s.namespace, "--ignore-not-found", "--timeout=5m")
 	}
 	if !external {
 		s.script("remove-volumes", s.namespace)

@@ -16,6 +16,8 @@ const (
 	jobs   = 2000
 	rate   = 50
 	outage = 30 * time.Second
+	// endless is more jobs than a scenario has time for, so that they go on through all of its faults. See endNow.
+	endless = 100000
 )
 
 // TestWorker publishes jobs while brokers, the worker or the operator are stopped, and queues jobs before the MqttCluster is
@@ -43,7 +45,8 @@ func TestWorker(t *testing.T) {
 		}
 	})
 	stopped := func(s *scenario, topic string) {
-		story := s.story(topic, jobs, rate, worker, dispatcher)
+		// At this rate the jobs last through both outages.
+		story := s.story(topic, jobs, 30, worker, dispatcher)
 		for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
 			story.published(100)
 			story.worker.stop(s, signal)
@@ -171,7 +174,7 @@ func (s *story) end() {
 	s.judge()
 }
 
-// endNow is end for a publisher that has more jobs than the scenario has time.
+// endNow is end for a publisher of `endless` jobs.
 func (s *story) endNow() {
 	s.Helper()
 	s.publisher.stop(s.scenario, syscall.SIGTERM)

@@ -71,8 +71,7 @@ func TestProxy(t *testing.T) {
 	s.createWith(3, proxied)
 	s.eventually(time.Minute, "the database has its tables", func() error { return s.sql(tables) })
 	s.eventually(time.Minute, "the Service leads to HAProxy", s.leadsToProxy)
-	// It ends with the scenario and not after a number of jobs.
-	story := s.story("proxy", 100000, 25, login{"worker", "open sesame"}, dispatcherRow)
+	story := s.story("proxy", endless, 25, login{"worker", "open sesame"}, dispatcherRow)
 	story.published(50)
 
 	story.moves("each broker was killed", func() {
@@ -101,6 +100,8 @@ func TestProxy(t *testing.T) {
 	story.endNow()
 	s.rulesByAddress()
 	s.bansByAddress()
+	// A deletion in the foreground ends only if the operator creates no child again. This cluster has the most kinds of them.
+	s.kubectl("delete", "-n", s.namespace, "mqttcluster", s.cluster, "--cascade=foreground", "--timeout=120s")
 }
 
 // dispatcherRow is a user in the database.

@@ -59,13 +59,14 @@ func TestRolloutFaults(t *testing.T) {
 	s := newScenario(t, "rollout")
 	s.create()
 	worker, dispatcher := s.department()
-	story := s.story("rollout", 3000, 12, worker, dispatcher)
+	story := s.story("rollout", endless, 12, worker, dispatcher)
 	for _, f := range faults {
 		if !s.Run(f.name, func(s *scenario) { survives(s, f) }) {
 			break
 		}
+		story.published(12)
 	}
-	story.end()
+	story.endNow()
 }
 
 // survives runs one fault, with the other failures while the rollout is stopped.

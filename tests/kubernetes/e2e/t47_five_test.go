@@ -27,10 +27,11 @@ func TestFiveNodes(t *testing.T) {
 	// three nodes, because its configuration has the number of first members.
 	grows(s, 3, 250, worker, dispatcher)
 	grows(s, 5, 450, worker, dispatcher)
-	story := s.story("five", 7500, 30, worker, dispatcher)
+	story := s.story("five", endless, 30, worker, dispatcher)
 	story.published(100)
 
 	s.Run("an upgrade of the operator rolls one cluster after the other", upgradesFleet)
+	story.published(30)
 	s.Run("every machine drains while a change rolls out", func(s *scenario) {
 		atMostOneOut(s, map[string]int{s.cluster: 5})
 		begin, before := time.Now(), uids(s)
@@ -41,11 +42,13 @@ func TestFiveNodes(t *testing.T) {
 		replaced(s, before)
 		s.Logf("rolled and drained after %v", time.Since(begin).Round(time.Second))
 	})
+	story.published(30)
 	s.Run("a machine drains when nothing else moves", func(s *scenario) {
 		drain(s, s.pods()[0].Spec.NodeName)
 		s.eventually(2*time.Minute, "settled after the drain", func() error { return settled(s) })
 	})
-	story.end()
+	story.published(30)
+	story.endNow()
 	s.Run("five nodes become three", func(s *scenario) {
 		story := s.story("shrink", 20000, 500, worker, dispatcher, "-publishers", "50")
 		story.published(1000)

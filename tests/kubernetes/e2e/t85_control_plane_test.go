@@ -17,7 +17,7 @@ func controlPlaneFails(s *scenario) {
 	onOwnCluster(s.T)
 	s.settles()
 	dispatcher := s.credentials("dispatcher")
-	story := s.story("control", 100000, 20, s.credentials("worker"), dispatcher)
+	story := s.story("control", endless, 20, s.credentials("worker"), dispatcher)
 	story.published(20)
 	stays := func(during string, disturb func()) {
 		ended := func() int {
