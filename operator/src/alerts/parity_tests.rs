@@ -291,7 +291,7 @@ fn every_builtin_alert_fires_and_clears_in_its_scenario() {
 }
 
 #[test]
-#[ignore = "needs promtool in PATH (tests/kubernetes/prometheus builds it)"]
+#[ignore = "needs promtool in PATH (tests/kubernetes/build makes it)"]
 fn prometheus_and_the_operator_name_the_same_alerts() {
     let folder = std::env::temp_dir().join(format!("covey-alert-parity-{}", std::process::id()));
     fs::create_dir_all(&folder).unwrap();

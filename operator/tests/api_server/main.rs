@@ -55,11 +55,15 @@ mod watches;
 use std::path::Path;
 
 use covey_crds::{MqttAccessReview, MqttAcl, MqttCluster, MqttUser};
+use futures::future::join_all;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{Api, ListParams, PostParams};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use kube::runtime::wait::{await_condition, conditions};
 use kube::{Client, ResourceExt as _};
+use serde_json::json;
 
 use server::Server;
 
@@ -88,18 +92,27 @@ async fn prepared(server: Server, binaries: &Path, namespaces: &[&str]) -> Serve
 
 async fn install(client: &Client) {
     let api: Api<CustomResourceDefinition> = Api::all(client.clone());
-    for definition in covey_crds::all().unwrap() {
-        api.create(&PostParams::default(), &definition).await.unwrap();
-        let name = definition.name_any();
-        let established = await_condition(api.clone(), &name, conditions::is_crd_established());
-        tokio::time::timeout(std::time::Duration::from_secs(30), established).await.unwrap().unwrap();
-    }
+    join_all(covey_crds::all().unwrap().iter().map(|definition| establish(&api, definition))).await;
     // The API server answers 429 until the storage of a new kind is ready, and the client repeats nothing.
     let all = ListParams::default();
     until("the clusters", async || Api::<MqttCluster>::all(client.clone()).list(&all).await.is_ok()).await;
     until("the users", async || Api::<MqttUser>::all(client.clone()).list(&all).await.is_ok()).await;
     until("the reviews", async || Api::<MqttAccessReview>::all(client.clone()).list(&all).await.is_ok()).await;
     until("the shared rules", async || Api::<MqttAcl>::all(client.clone()).list(&all).await.is_ok()).await;
+}
+
+async fn establish(api: &Api<CustomResourceDefinition>, definition: &CustomResourceDefinition) {
+    api.create(&PostParams::default(), definition).await.unwrap();
+    let name = definition.name_any();
+    let established = await_condition(api.clone(), &name, conditions::is_crd_established());
+    let established = tokio::time::timeout(std::time::Duration::from_secs(30), established).await.unwrap().unwrap();
+    // The API server delays a create by 2 s if the CRD was established a moment ago, so that other API servers can catch up.
+    let mut conditions = established.unwrap().status.unwrap().conditions.unwrap();
+    for condition in &mut conditions {
+        condition.last_transition_time = Some(Time(Timestamp::UNIX_EPOCH));
+    }
+    let status = Patch::Merge(json!({"status": {"conditions": conditions}}));
+    api.patch_status(&name, &PatchParams::default(), &status).await.unwrap();
 }
 
 /// Returns the configuration ConfigMaps of cluster `prod` in a namespace.

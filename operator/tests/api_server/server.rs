@@ -45,7 +45,7 @@ impl Drop for Server {
 #[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
 pub(crate) fn binaries() -> PathBuf {
     let folder = std::env::var("KUBERNETES_BIN").unwrap_or_default();
-    assert!(!folder.is_empty(), "set KUBERNETES_BIN to the folder that `tests/kubernetes/cluster bin` prints");
+    assert!(!folder.is_empty(), "set KUBERNETES_BIN to the folder that `tests/kubernetes/build` prints");
     folder.into()
 }
 
@@ -103,7 +103,8 @@ impl Server {
     /// Returns the requests of one client in the audit log, without watches.
     pub(crate) fn requests(&self, agent: &str) -> Vec<Logged> {
         let log = std::fs::read_to_string(self.folder.join("audit.log")).unwrap_or_default();
-        let events = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let events =
+            log.lines().filter(|line| line.contains(agent)).filter_map(|line| serde_json::from_str::<Value>(line).ok());
         events
             .filter(|event| event["userAgent"] == agent && event["verb"] != "watch")
             .map(|event| Logged::new(&event))
@@ -184,12 +185,12 @@ impl Logged {
     }
 }
 
-/// Logs every request once, without bodies.
+/// Logs every request once, without bodies, except those of the API server itself.
 const AUDIT_POLICY: &str = "\
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
-rules: [{level: Metadata}]
+rules: [{level: None, users: ['system:apiserver']}, {level: Metadata}]
 ";
 
 fn http_get(path: &str) -> Request<Vec<u8>> {

@@ -81,10 +81,10 @@ func inCluster(args ...string) *exec.Cmd {
 	return exec.Command("nsenter", append([]string{"--net=/run/netns/" + controlPlane, "--"}, args...)...)
 }
 
-// printed returns a function that returns what a command of ../cluster prints. It runs the command once.
-func printed(command string) func() string {
+// printed returns a function that returns what a command prints. It runs the command once.
+func printed(command *exec.Cmd) func() string {
 	return sync.OnceValue(func() string {
-		out, err := try(clusterScript(command))
+		out, err := try(command)
 		if err != nil {
 			panic(err)
 		}
@@ -92,7 +92,7 @@ func printed(command string) func() string {
 	})
 }
 
-var binaries, kubeconfig = printed("bin"), printed("kubeconfig")
+var binaries, kubeconfig = printed(exec.Command("../build")), printed(clusterScript("kubeconfig"))
 
 // tool returns a kubectl or helm command for the Kubernetes cluster. On one from ../cluster it is what `cluster kubectl`
 // runs, without the shell: the scenarios run thousands of these commands.

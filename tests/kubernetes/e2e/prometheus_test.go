@@ -22,7 +22,7 @@ type query func(expression string) ([]map[string]string, error)
 // scenario may use it at a time: its port is fixed.
 func (s *scenario) prometheus() query {
 	s.Helper()
-	bin := strings.TrimSpace(s.must(exec.Command("../prometheus")))
+	bin := strings.TrimSpace(s.must(exec.Command("../build", "prometheus", "promtool")))
 	dir := s.TempDir()
 	rules := ""
 	for _, o := range s.systemConfigMaps() {

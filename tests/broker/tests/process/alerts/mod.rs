@@ -183,7 +183,7 @@ fn every_alert_is_provoked_here_or_has_another_test() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "needs prometheus in PATH (tests/kubernetes/prometheus builds it), and user namespaces"]
+#[ignore = "needs prometheus in PATH (tests/kubernetes/build makes it), and user namespaces"]
 async fn every_alert_fires_and_clears_on_running_brokers() -> Result<()> {
     let folder = folder().await?;
     let machine = Machine::new(folder.path())?;
@@ -201,7 +201,7 @@ async fn every_alert_fires_and_clears_on_running_brokers() -> Result<()> {
 
 /// Brokers 2 and 3 are two of the three voters of some shards, and the others are a majority of all groups of the cluster.
 #[tokio::test]
-#[ignore = "needs prometheus in PATH (tests/kubernetes/prometheus builds it)"]
+#[ignore = "needs prometheus in PATH (tests/kubernetes/build makes it)"]
 async fn a_shard_without_a_majority_raises_an_alert_while_three_of_five_brokers_serve() -> Result<()> {
     let folder = folder().await?;
     let local = Local::start(&manifest(&folder, 5)?, &folder.path().join("data"), free_port()?).await?;

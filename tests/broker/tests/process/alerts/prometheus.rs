@@ -58,7 +58,7 @@ impl Prometheus {
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .spawn()
-            .context("prometheus is not in PATH: tests/kubernetes/prometheus builds it and prints its folder")?;
+            .context("prometheus is not in PATH: tests/kubernetes/build makes it and prints its folder")?;
         Ok(Self { _process: process, address })
     }
 
