@@ -47,7 +47,7 @@ impl Sampling {
             self.read(&mut groups, &mut durables);
             // First, so that the file is no step in the trend of the free space.
             self.keep_spare().await;
-            self.look_at_volume(&mut is_nearly_full);
+            self.look_at_volume(&mut is_nearly_full).await;
             if shutdown.run_until_cancelled(tokio::time::sleep(SAMPLE)).await.is_none() {
                 return;
             }
@@ -106,13 +106,16 @@ impl Sampling {
     }
 
     /// Samples the free space, and has the node refuse messages while less than the reserve is free.
-    fn look_at_volume(&self, was_nearly_full: &mut bool) {
-        let Ok(space) = Space::read(&self.data) else { return };
+    async fn look_at_volume(&self, was_nearly_full: &mut bool) {
+        let data = self.data.clone();
+        // A network file system asks its server.
+        let Ok(Ok(space)) = tokio::task::spawn_blocking(move || Space::read(&data)).await else { return };
         self.metrics.storage.free_bytes.set(gauge_value(space.free));
         self.metrics.storage.capacity_bytes.set(gauge_value(space.capacity));
         let config = &self.node.config().storage;
-        let (is_nearly_full, reserve) = (space.is_nearly_full(config), space.reserve(config));
-        self.node.set_nearly_full(is_nearly_full);
+        let (shortfall, reserve) = (space.shortfall(config), space.reserve(config));
+        self.node.set_shortfall(shortfall);
+        let is_nearly_full = shortfall > 0;
         if is_nearly_full != std::mem::replace(was_nearly_full, is_nearly_full) {
             if is_nearly_full {
                 warn!(

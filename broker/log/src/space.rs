@@ -47,9 +47,9 @@ impl Space {
         self.percent(u64::from(config.reserve_percent)).min(MAX_PERCENTAGE_BYTES).max(least)
     }
 
-    /// Returns whether less than the reserve is free.
-    pub fn is_nearly_full(&self, config: &config::Storage) -> bool {
-        self.free < self.reserve(config)
+    /// Returns the bytes by which the free space is below the reserve; 0 if it is not.
+    pub fn shortfall(&self, config: &config::Storage) -> u64 {
+        self.reserve(config).saturating_sub(self.free)
     }
 
     fn percent(&self, percent: u64) -> u64 {
@@ -77,10 +77,9 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_nearly_full_while_less_than_the_reserve_is_free() {
-        let is_nearly_full = |free| Space { free, capacity: 100_000 * MIB }.is_nearly_full(&config::Storage::default());
-        assert!(!is_nearly_full(10_000 * MIB));
-        assert!(is_nearly_full(10_000 * MIB - 1));
+    fn a_volume_has_a_shortfall_while_less_than_the_reserve_is_free() {
+        let shortfall = |free| Space { free, capacity: 100_000 * MIB }.shortfall(&config::Storage::default());
+        assert_eq!([20_000 * MIB, 10_000 * MIB, 10_000 * MIB - 1].map(shortfall), [0, 0, 1]);
     }
 
     #[test]

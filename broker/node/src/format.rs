@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::lease::{Grant, Renewal, Report, Verdict};
 use crate::shard::{Flush, FromShard, HeldMember, HeldSession, Item, SharedDelivery, ToShard};
 use crate::transient::{FromTransient, Numbered, ToTransient};
+use crate::usage::{ShardUsage, Usage};
 
 const NODE: NodeId = NodeId::new(0x0123_4567_89ab_cdef);
 const OTHER: NodeId = NodeId::new(0xfedc_ba98_7654_3210);
@@ -153,19 +154,36 @@ fn from_shard(samples: &mut Samples) {
     samples.add("FromShard.Flush", &FromShard::Flush(flush()));
 }
 
+fn renewal(usage: Usage) -> Renewal {
+    let (epoch, reaches) = (NodeEpoch::new(1030), vec![NODE, OTHER]);
+    Renewal { node: NODE, epoch, sequence: Some(1031), applied: 1032, reaches, usage }
+}
+
+fn grant(sequence: u64, verdict: Verdict) -> Grant {
+    Grant { sequence: Some(sequence), verdict, usage: Usage::default() }
+}
+
+fn usage() -> Usage {
+    Usage([(ShardId::new(300), ShardUsage { index_bytes: 1061, is_full: true })].into())
+}
+
+#[test]
+fn a_version_without_usage_reads_the_frames_of_leases() {
+    let renewal = crate::frame::encode(&renewal(usage()));
+    let fields = crate::frame::decode::<(NodeId, NodeEpoch, u64, u64, Vec<NodeId>)>(&renewal).unwrap();
+    assert_eq!(fields, (NODE, NodeEpoch::new(1030), 1031, 1032, vec![NODE, OTHER]));
+    let grant = crate::frame::encode(&Grant { usage: usage(), ..grant(1035, Verdict::Refused) });
+    assert_eq!(crate::frame::decode::<(u64, Verdict)>(&grant).unwrap(), (1035, Verdict::Refused));
+}
+
 fn leases(samples: &mut Samples) {
-    let renewal = Renewal {
-        node: NODE,
-        epoch: NodeEpoch::new(1030),
-        sequence: Some(1031),
-        applied: 1032,
-        reaches: vec![NODE, OTHER],
-    };
-    samples.add("Renewal", &renewal);
+    samples.add("Renewal", &renewal(Usage::default()));
+    samples.add("Renewal.usage", &renewal(usage()));
     let granted = Verdict::Granted { commit: 1033, leased: vec![OTHER, NODE], anew: true };
-    samples.add("Grant.Granted", &Grant { sequence: Some(1034), verdict: granted });
-    samples.add("Grant.Refused", &Grant { sequence: Some(1035), verdict: Verdict::Refused });
-    samples.add("Grant.Ended", &Grant { sequence: Some(1036), verdict: Verdict::Ended });
+    samples.add("Grant.Granted", &grant(1034, granted));
+    samples.add("Grant.Refused", &grant(1035, Verdict::Refused));
+    samples.add("Grant.Ended", &grant(1036, Verdict::Ended));
+    samples.add("Grant.usage", &Grant { usage: usage(), ..grant(1035, Verdict::Refused) });
     samples.add("Report", &Report { has_lease: true, reaches: vec![NODE], level: 3, cluster_level: 2 });
 }
 

@@ -16,7 +16,6 @@ use tracing::warn;
 use crate::Observer;
 use crate::network::Network;
 use crate::publish::{Reading, RetainedMessages, WillPublisher};
-use crate::session::NodeSessions;
 use crate::shard::LeaderContext;
 use crate::tally::Tally;
 
@@ -41,8 +40,6 @@ pub(crate) struct NodeLeaderContext {
     pub(crate) lease: Duration,
     /// Most durable sessions of one user in one shard.
     pub(crate) sessions_per_user: usize,
-    /// Knows whether the volume is nearly full.
-    pub(crate) sessions: NodeSessions,
     /// One abandoned session misses every message that matches it.
     pub(crate) missed: Tally,
 }
@@ -101,11 +98,7 @@ impl LeaderContext for NodeLeaderContext {
     }
 
     fn has_room_for_session(&self, of_user: usize) -> bool {
-        of_user < self.sessions_per_user && !self.is_nearly_full()
-    }
-
-    fn is_nearly_full(&self) -> bool {
-        self.sessions.is_nearly_full()
+        of_user < self.sessions_per_user
     }
 
     fn on_overrun(&self) {

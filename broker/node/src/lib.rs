@@ -39,6 +39,7 @@ mod tally;
 mod tasks;
 mod transient;
 mod turn;
+mod usage;
 mod window;
 
 pub use clock::simulate_clock;

@@ -22,6 +22,7 @@ use crate::shard::Memory;
 use crate::state::{MetaReplica, ShardReplica};
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming};
+use crate::usage::ClusterUsage;
 
 /// A replica that lacks at most this many entries counts as in sync.
 const IN_SYNC_LAG: u64 = 100;
@@ -46,6 +47,8 @@ pub struct Node {
     pub(crate) format_level: FormatLevel,
     /// This node's epoch and lease.
     pub(crate) lease: Arc<Lease>,
+    /// Space and memory on all replicas.
+    pub(crate) usage: Arc<ClusterUsage>,
     /// Sends publishes to shards, other nodes and local sessions.
     pub(crate) router: Arc<Router>,
     /// Writes and reads the retained messages.
@@ -139,10 +142,12 @@ impl Node {
         }
     }
 
-    /// Sets whether the volume is nearly full. Messages that have to be stored, and new durable sessions in the shards
-    /// that this node leads, are refused then, so that what is already queued can be delivered and acknowledged.
-    pub fn set_nearly_full(&self, is_nearly_full: bool) {
-        self.sessions.set_nearly_full(is_nearly_full);
+    /// Sets the bytes by which the free space of the volume is below the reserve; 0 while it is not. The caller repeats it at intervals.
+    ///
+    /// With a shortfall this node refuses messages that have to be stored, and new durable sessions in the shards that it leads, so
+    /// that what is queued can be delivered and acknowledged. If its queues are at least that large, all nodes refuse them for its shards.
+    pub fn set_shortfall(&self, bytes: u64) {
+        self.usage.set_shortfall(bytes);
     }
 
     /// Returns the bytes that the connections of this node hold.

@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 
 use covey_contract::config::Config;
 use covey_core::shard::Effect;
@@ -38,6 +38,7 @@ use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, S
 use crate::tally::Tally;
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming, Peers};
+use crate::usage::ClusterUsage;
 use crate::window::REQUEST_WINDOW_BYTES;
 
 /// What a node is built from.
@@ -196,7 +197,8 @@ impl Parts {
         let (sessions, counter) = (registry.clone(), observer.clone());
         let deliver = Arc::new(move |message| sessions.deliver_from_peer(&message));
         let incoming = Incoming::new(filters.clone(), deliver, move || counter.dropped_slow());
-        let lease = Lease::new();
+        let (lease, usage) =
+            (Lease::new(), ClusterUsage::new(raft.clone(), states.meta.clone(), states.shards.clone()));
         let router = Arc::new(Router {
             meta: states.meta.clone(),
             shards: ShardId::all(config.cluster.shards)
@@ -222,10 +224,9 @@ impl Parts {
             budget,
             request_window: Budget::new(REQUEST_WINDOW_BYTES),
             unanswered: Unanswered::default(),
-            wills_in_reserve: AtomicU64::new(0),
             will_wait: WillWait::default(),
             deferred_ends: TaskTracker::new(),
-            is_nearly_full: AtomicBool::new(false),
+            usage: usage.clone(),
             connections: AtomicU64::new(1),
             tasks: tasks.clone(),
         });
@@ -238,6 +239,7 @@ impl Parts {
             replicas,
             format_level,
             lease,
+            usage,
             router,
             retained,
             sessions,
@@ -280,6 +282,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
         lease: node.lease.clone(),
         raft: node.raft.clone(),
         identity,
+        usage: node.usage.clone(),
         duration: fence.lease,
         close_clients_after: fence.close_clients_after,
         context: Arc::new(context),
@@ -302,7 +305,8 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
         retained: node.retained.clone(),
         lease: node.lease.clone(),
         judge,
-        sessions: node.sessions.clone(),
+        usage: node.usage.clone(),
+        scheduler: node.tasks.scheduler().clone(),
     };
     let context = Arc::new(NodeLeaderContext {
         raft: node.raft.clone(),
@@ -312,7 +316,6 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
         observer: node.router.observer.clone(),
         lease: node.config.fence.lease,
         sessions_per_user: node.config.sessions.max_per_user.div_ceil(node.config.cluster.shards.into()) as usize,
-        sessions: node.sessions.clone(),
         missed: Tally::default(),
     });
     let shards = ShardId::all(node.config.cluster.shards).zip(&node.replicas);
@@ -329,6 +332,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
             meta: node.meta.clone(),
             format_level: node.format_level.clone(),
             memory: node.memory(),
+            usage: node.usage.clone(),
             context: context.clone(),
             inbound: inputs.inbound,
             effects: inputs.effects,

@@ -78,6 +78,10 @@ impl ShardReplica {
         self.is_led.store(is_led, Ordering::Relaxed);
     }
 
+    pub(super) fn is_led(&self) -> bool {
+        self.is_led.load(Ordering::Relaxed)
+    }
+
     /// Returns the bytes of memory that the index of the shard's queues is charged.
     pub(super) fn index_bytes(&self) -> u64 {
         self.index_bytes.load(Ordering::Relaxed)
@@ -125,7 +129,7 @@ impl StateMachine for ShardMachine {
             state.take_effects()
         };
         // The lock of the state orders this after `set_led`.
-        if !effects.is_empty() && self.replica.is_led.load(Ordering::Relaxed) {
+        if !effects.is_empty() && self.replica.is_led() {
             tell(&self.replica.effects, effects);
         }
     }

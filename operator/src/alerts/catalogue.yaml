@@ -392,7 +392,7 @@ alerts:
   - start the consumer; if it is too slow, add clients with the same shared subscription (`$share/<name>/<filter>`)
   - a session that is not needed any more ends when a client connects once as its user, with its client id and CleanStart 1
   - raise sessions.maxQueuedMessages or sessions.maxQueuedBytes if the backlog is legitimate; this rolls the pods, and a session gets the new limit at its next CONNECT, a shared subscription at the next SUBSCRIBE of a member
-  - raise resources.limits.memory if the log says `the queues of this node are near their memory limit`
+  - raise resources.limits.memory if the log says `the queues of a node with this shard are near their memory limit`
   avoid: Do not restart brokers; queues survive, and nothing is gained.
   clients: >-
     The owner of the full session does not get the messages that were published while it was full, now or later. Other
@@ -886,7 +886,8 @@ alerts:
   description: '{{ $value | humanizePercentage }} of the disk is free; below {raise} (as a ratio) act. A full disk ends the broker.'
   meaning: >-
     The free part of the disk is below {raise}. When it is below storage.reserve, 10 % by default, the broker refuses messages
-    that it would have to store. What is queued is still delivered, and its space comes back. What was acknowledged is kept.
+    that it would have to store. If queues have filled the disk, the other brokers refuse messages for its shards too.
+    What is queued is still delivered, and its space comes back. What was acknowledged is kept.
   steps:
   - panel "Queued messages" shows whether a backlog is the reason
   - start the consumers, so that they read their queues

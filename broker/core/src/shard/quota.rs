@@ -97,11 +97,16 @@ impl ShardState {
         self.queue_limits
     }
 
+    /// Estimates the bytes that the queued messages of the shard take on disk.
+    pub fn queue_row_bytes(&self) -> u64 {
+        self.bodies.bytes() + self.slot_bytes
+    }
+
     /// Estimates the bytes that all rows of the shard take on disk.
     pub fn row_bytes(&self) -> u64 {
         let profiles = PROFILE_BYTES * (self.sessions.len() + self.wills.len()) as u64;
         let subscriptions = self.subscription_bytes + self.member_bytes + self.note_bytes as u64;
-        self.bodies.bytes() + self.slot_bytes + subscriptions + 2 * self.keys.bytes() + profiles
+        self.queue_row_bytes() + subscriptions + 2 * self.keys.bytes() + profiles
     }
 
     /// Applies [`Operation::LimitQueues`](super::Operation::LimitQueues). Queued messages stay.

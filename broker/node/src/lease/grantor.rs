@@ -17,6 +17,7 @@ use super::with_drift;
 use crate::channel::reply;
 use crate::clock;
 use crate::state::MetaReplica;
+use crate::usage::Usage;
 
 /// A request to the grantor. If this node does not lead meta or has no majority, the sender of the answer is dropped.
 #[derive(Debug)]
@@ -79,6 +80,8 @@ struct Count {
     unreached: BTreeMap<NodeId, Duration>,
     /// Boot-time clock at the node's last renewal, granted or not.
     renewed: Duration,
+    /// Usage of the node's replicas, by that renewal.
+    usage: Usage,
     /// True once the epoch has had no lease for too long. The grantor then refuses its renewals.
     is_ending: bool,
     /// Boot-time clock at which its end was last proposed.
@@ -140,7 +143,7 @@ impl Grantor {
             match request {
                 Request::Renew(renewal @ Renewal { sequence: None, .. }, answer) => {
                     term.note_applied(&renewal, &self.meta.state.read());
-                    reply(answer, Grant { sequence: None, verdict: Verdict::Refused });
+                    reply(answer, Grant { sequence: None, verdict: Verdict::Refused, usage: Usage::default() });
                 }
                 Request::Renew(renewal, answer) => {
                     let verdict = self.judge(term, &renewal);
@@ -186,7 +189,8 @@ impl Grantor {
                 let leased = self.leased_nodes(term);
                 verdict = Verdict::Granted { commit, leased, anew };
             }
-            reply(answer, Grant { sequence: renewal.sequence, verdict });
+            let usage = term.usage_of_others(renewal.node, clock::now().saturating_sub(self.lease));
+            reply(answer, Grant { sequence: renewal.sequence, verdict, usage });
         }
     }
 
@@ -205,6 +209,7 @@ impl Grantor {
         let count = term.count(renewal.node, renewal.epoch, now);
         count.renew(now, self.lease);
         count.reaches.clone_from(&renewal.reaches);
+        count.usage.clone_from(&renewal.usage);
         let is_ending = count.is_ending;
         let anew = !self.leased_nodes(term).contains(&renewal.node);
         self.note_reach(term, renewal.node, now);
@@ -319,6 +324,12 @@ impl Term {
         meta.present_members().filter_map(applied).min().unwrap_or(u64::MAX)
     }
 
+    /// Returns the highest usage among the other nodes that have renewed after `since`. A node that is down stops no publisher.
+    fn usage_of_others(&self, node: NodeId, since: Duration) -> Usage {
+        let others = self.nodes.iter().filter(|(other, count)| **other != node && count.renewed > since);
+        Usage::highest(others.map(|(_, count)| &count.usage))
+    }
+
     /// Removes the `AwaitRoute` requests up to a log index, and returns their answers.
     fn take_waiting(&mut self, applied: u64) -> Vec<oneshot::Sender<()>> {
         self.waiting.extract_if(.., |(index, _)| *index <= applied).map(|(_, answer)| answer).collect()
@@ -407,7 +418,7 @@ mod tests {
         let restarted = apply(Command::NodeUp { node: other, incarnation: 2, former: None });
         let renewal = |node, applied| {
             let epoch = both.member(node).and_then(Member::open_epoch).unwrap();
-            Renewal { node, epoch, sequence: None, applied, reaches: Vec::new() }
+            Renewal { node, epoch, sequence: None, applied, reaches: Vec::new(), usage: Usage::default() }
         };
         assert!(term.note_applied(&renewal(one, 9), &both));
         assert_eq!(term.applied_in_open_epochs(&both), 0, "another leader may have leased the silent node");

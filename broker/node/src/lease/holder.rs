@@ -16,6 +16,7 @@ use super::validity::{Lease, State};
 use super::wire::{Grant, Renewal, Verdict};
 use crate::clock;
 use crate::membership::Identity;
+use crate::usage::{ClusterUsage, Usage};
 
 /// Callbacks of the holder into the node.
 pub(crate) trait HolderContext: Send + Sync + 'static {
@@ -42,6 +43,8 @@ pub(crate) struct Holder<S> {
     pub raft: RaftGroups,
     /// This node and this process.
     pub identity: Arc<Identity>,
+    /// Is exchanged with the other nodes in renewals and grants.
+    pub usage: Arc<ClusterUsage>,
     /// Length of a lease.
     pub duration: Duration,
     /// Time after the end of a lease at which the epoch ends.
@@ -214,7 +217,8 @@ impl<S: HolderContext> Holder<S> {
     fn send(&self, epoch: NodeEpoch, sequence: Option<u64>) -> BoxFuture<'static, Option<Grant>> {
         let applied = *self.raft.applied(GroupId::META).borrow();
         let (node, reaches) = (self.identity.node(), self.context.reaches());
-        self.context.renew(Renewal { node, epoch, sequence, applied, reaches })
+        let usage = if sequence.is_some() { self.usage.own() } else { Usage::default() };
+        self.context.renew(Renewal { node, epoch, sequence, applied, reaches, usage })
     }
 
     /// Extends the lease that is in use or in preparation, or begins a new one.
@@ -222,6 +226,7 @@ impl<S: HolderContext> Holder<S> {
         let Some(sent) = grant.sequence.and_then(|sequence| progress.sent.remove(&sequence)) else {
             return Next::Renew;
         };
+        self.usage.on_grant(grant.usage);
         let (commit, leased, anew) = match grant.verdict {
             Verdict::Granted { commit, leased, anew } => (commit, leased, anew),
             Verdict::Refused => return Next::Renew,

@@ -2,7 +2,9 @@
 //! [`Report`].
 
 use covey_types::{NodeEpoch, NodeId};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::usage::Usage;
 
 /// From a node to the meta leader: asks for a lease, and tells how far the node has applied meta.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -19,6 +21,9 @@ pub(crate) struct Renewal {
     pub applied: u64,
     /// Members that the node has heard within half a lease.
     pub reaches: Vec<NodeId>,
+    /// Usage of the node's replicas; empty without a `sequence`.
+    #[serde(skip_serializing_if = "Usage::is_empty", deserialize_with = "trailing")]
+    pub usage: Usage,
 }
 
 /// Answer of the meta leader to a renewal.
@@ -29,6 +34,16 @@ pub(crate) struct Grant {
     pub sequence: Option<u64>,
     /// The decision.
     pub verdict: Verdict,
+    /// Highest usage among the other nodes that have asked for a lease lately; empty without a `sequence`.
+    #[serde(skip_serializing_if = "Usage::is_empty", deserialize_with = "trailing")]
+    pub usage: Usage,
+}
+
+/// Reads the last field of a frame, which is left out if it is empty. Earlier versions never write it, and ignore its bytes.
+#[expect(clippy::unnecessary_wraps, reason = "serde prescribes the signature")]
+fn trailing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Usage, D::Error> {
+    // serde does not tell the end of the input from other errors.
+    Ok(Usage::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Decision on a renewal.

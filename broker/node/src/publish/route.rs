@@ -125,13 +125,6 @@ impl Router {
         shard.unwrap_or_else(|| unreachable!("the configuration was checked: there is at least one shard"))
     }
 
-    /// Returns whether a durable session is to get a message of this topic and QoS from its queue.
-    pub(crate) fn must_store(&self, topic: &str, qos: QoS) -> bool {
-        let Ok(name) = Name::borrowed(topic) else { return false };
-        qos > QoS::AtMostOnce
-            && self.meta.state.read().matches(&name).iter().any(|(_, wanted)| *wanted > QoS::AtMostOnce)
-    }
-
     /// Returns a full window for which the message would have to wait; `None` if there is none, or no lease to tell.
     pub(crate) fn full_window_for(&self, message: &Message, fill: Fill, epoch: NodeEpoch) -> Option<Budget> {
         // Usually none is full, and then the message need not be matched twice.

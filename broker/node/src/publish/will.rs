@@ -11,7 +11,6 @@ use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
 use covey_core::topic::Name;
 use covey_mqtt::scheduler::{Class, Scheduler};
-use covey_mqtt::session::Sessions as _;
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, oneshot};
@@ -21,9 +20,9 @@ use super::pending_ack::PendingAck;
 use super::retained::RetainedMessages;
 use super::route::{Attempt, Fill, Router, Unrouted};
 use crate::lease::Lease;
-use crate::session::NodeSessions;
 use crate::transient::Peers;
 use crate::turn::Turn;
+use crate::usage::ClusterUsage;
 
 /// Pause before a will is published again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -62,8 +61,10 @@ pub(crate) struct WillPublisher {
     pub(crate) lease: Arc<Lease>,
     /// Asked about each will that names its author.
     pub(crate) judge: WillJudge,
-    /// Knows whether the volume is nearly full.
-    pub(crate) sessions: NodeSessions,
+    /// Knows whether the volumes have space for a will.
+    pub(crate) usage: Arc<ClusterUsage>,
+    /// Lets the routing of wills take turns with the tasks of clients.
+    pub(crate) scheduler: Scheduler,
     /// Time of routing. A leader polls all its wills in one go, unless they wait for this lock.
     pub(crate) turn: Mutex<Turn>,
 }
@@ -87,11 +88,11 @@ impl WillPublisher {
             log_limited!(INFO, user, client_id, "will discarded, the rules no longer allow it");
             return;
         }
-        let fill = if self.sessions.take_room_for_will(&will) {
+        let fill = if self.usage.take_space_for_will(&will) {
             Fill::Will
         } else {
             let topic = cut(&will.topic, NAME_BYTES);
-            log_limited!(WARN, topic, "a will reaches no queue, because the volume is nearly full");
+            log_limited!(WARN, topic, "a will reaches no queue, because a volume is nearly full");
             self.router.observer.dropped_no_room();
             Fill::UnqueuedWill
         };
@@ -147,7 +148,7 @@ impl WillPublisher {
         }
         loop {
             let route = || self.router.route(&publication, Attempt::First, fill, epoch);
-            match in_turn(&self.turn, self.sessions.scheduler(), route).await {
+            match in_turn(&self.turn, &self.scheduler, route).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,

@@ -1,7 +1,6 @@
 //! CONNECT: a session is claimed in its shard and registered on this node.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::ReasonCode;
@@ -36,8 +35,6 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(4);
 const FORMER_PATIENCE: Duration = Duration::from_secs(1);
 /// Pause between two looks at that connection.
 const FORMER_INTERVAL: Duration = Duration::from_millis(2);
-/// Bytes of the reserve of a volume that the wills which one node publishes may take.
-const WILL_RESERVE_BYTES: u64 = 16 << 20;
 
 /// The node's sessions, as connections use them.
 #[derive(Debug, Clone)]
@@ -77,7 +74,7 @@ impl Sessions for NodeSessions {
                     client_id = client_id(),
                     user = user(),
                     "refused: the user has sessions.maxPerUser sessions, the session or its will does not fit into memory, or \
-                     the volume of the shard's leader is nearly full"
+                     a volume with its shard is nearly full"
                 );
                 return Err(ReasonCode::QuotaExceeded);
             }
@@ -124,27 +121,6 @@ impl NodeSessions {
 
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.0.budget.used()
-    }
-
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.0.is_nearly_full.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_nearly_full(&self, is_nearly_full: bool) {
-        self.0.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
-        if !is_nearly_full {
-            self.0.wills_in_reserve.store(0, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns whether the volume has room to queue a will. A will cannot be refused as a publish is, and the next CONNECT of its
-    /// device waits for it. So wills get a part of the reserve, but a client that connects again and again must not use it up.
-    pub(crate) fn take_room_for_will(&self, will: &Will) -> bool {
-        // Each shard may store it.
-        let bytes = will.bytes() * u64::from(self.0.config.cluster.shards);
-        !self.is_nearly_full()
-            || !self.0.router.must_store(&will.topic, will.qos)
-            || self.0.wills_in_reserve.fetch_add(bytes, Ordering::Relaxed) < WILL_RESERVE_BYTES
     }
 
     /// Commits a claim, and returns its connection and its outcome. Returns `None` if the shard did not answer in time; a

@@ -1,12 +1,11 @@
 //! State and connections that all sessions of a node share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use covey_contract::config::Config;
 use covey_core::shard::Limits;
 use covey_mqtt::budget::Budget;
-use covey_mqtt::session::Message;
 use covey_types::{NodeEpoch, NodeId};
 use tokio_util::task::TaskTracker;
 
@@ -20,6 +19,7 @@ use crate::publish::{RetainedMessages, Router};
 use crate::shard::ShardClient;
 use crate::tasks::Tasks;
 use crate::transient::{Filters, Incoming};
+use crate::usage::ClusterUsage;
 
 /// Parts of the node that sessions use.
 pub(crate) struct SessionContext {
@@ -53,10 +53,8 @@ pub(crate) struct SessionContext {
     pub(crate) will_wait: WillWait,
     /// Work that outlives its connection: ends that follow their publishes, and changes of durable subscriptions.
     pub(crate) deferred_ends: TaskTracker,
-    /// Set while less than the reserve of the volume is free. Messages that have to be stored are refused then.
-    pub(crate) is_nearly_full: AtomicBool,
-    /// Bytes of the wills that were to be queued since the volume is nearly full.
-    pub(crate) wills_in_reserve: AtomicU64,
+    /// Knows whether the volumes have space for a message.
+    pub(crate) usage: Arc<ClusterUsage>,
     /// Number of the next connection.
     pub(crate) connections: AtomicU64,
     /// Starts the tasks of sessions.
@@ -73,15 +71,6 @@ impl SessionContext {
     /// Returns the client of the shard that a client id belongs to.
     pub(super) fn shard_client_of(&self, client: &str) -> &Arc<ShardClient> {
         self.router.shard_client_of(client)
-    }
-
-    /// Returns whether there is room for a message. Only one that has to be stored takes any, and an empty retained message
-    /// makes room.
-    pub(super) fn has_room(&self, message: &Message) -> bool {
-        if !self.is_nearly_full.load(Ordering::Relaxed) {
-            return true;
-        }
-        if message.retain { message.payload.is_empty() } else { !self.router.must_store(&message.topic, message.qos) }
     }
 
     /// Returns what the configuration allows one session to hold.

@@ -132,7 +132,7 @@ impl NodeSession {
 
 impl Session for NodeSession {
     fn has_room(&self, message: &Message) -> bool {
-        self.context.has_room(message)
+        self.context.usage.has_space_for(message)
     }
 
     fn publish(

@@ -291,9 +291,9 @@ async fn a_new_durable_session_is_refused_above_the_quota_of_its_user_and_on_a_n
     assert_eq!(connect(&cluster, ConnectRequest { principal: "other".into(), ..request(&ids[3], 600) }).await, Ok(()));
 
     assert_eq!(connect(&cluster, ConnectRequest { clean_start: true, ..request(&ids[0], 0) }).await, Ok(()));
-    cluster.node(0).set_nearly_full(true);
+    cluster.node(0).set_shortfall(1);
     assert_eq!(connect(&cluster, request(&ids[2], 600)).await, Err(ReasonCode::QuotaExceeded));
-    cluster.node(0).set_nearly_full(false);
+    cluster.node(0).set_shortfall(0);
     assert_eq!(connect(&cluster, request(&ids[2], 600)).await, Ok(()), "a removed session makes room");
 }
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 use covey_codec::ReasonCode;
 use covey_mqtt::session::{ConnectRequest, Connected, Ended, Message, Published, Session, Sessions};
 use covey_node::{MemoryKind, MemoryUse, NodeSession};
+use covey_types::{GroupId, ShardId};
 use futures::future::{join_all, join3};
 
 use crate::bounds::{ENDED, clients_of};
-use crate::one_shard::{disconnect, single_node, single_node_with, subscribe, take};
+use crate::one_shard::{disconnect, publish, single_node, single_node_with, subscribe, take};
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
 /// Waits until the first node reports a use within `used`, and checks the limit that it reports.
@@ -135,6 +136,34 @@ async fn queues_share_one_limit_of_memory_and_abandoned_ones_do_not_stop_a_clien
         drop((worker, publisher));
         cluster.stop(0).await;
     }
+}
+
+/// Node 2 alone holds both shard 0 and shard 2. Backlogs may take 224 KiB, and the first one takes three quarters of that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_limit_of_all_queues_holds_on_a_follower_whose_leaders_lack_its_other_shards() {
+    let mut cluster = TestCluster::configured(5, |config| config.mqtt.max_buffered_bytes = 128 << 10).await;
+    cluster.form().await;
+    cluster.settled().await;
+    for (shard, leader) in [(0, 0), (2, 4)] {
+        cluster.lead(GroupId::shard(ShardId::new(shard)), leader).await;
+        let offline = cluster.admitted(0, &clients_of(shard, "offline").next().unwrap()).await;
+        subscribe(&offline.session, filter(&format!("backlog/{shard}"))).await;
+        disconnect(&offline.session).await;
+    }
+    let publisher = cluster.admit(0, request("publisher", 0)).await.session;
+    for _ in 0..1344 / 32 {
+        let published = join_all((0..32).map(|_| publish(&publisher, message("backlog/2", "x")))).await;
+        assert_eq!(published, [Published::Accepted; 32]);
+    }
+    // The rest takes 9 s at this pace, and a leader learns of the other shards within 3 s.
+    let mut pace = tokio::time::interval(Duration::from_millis(20));
+    pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let used = || MemoryUse::read(cluster.node(2), MemoryKind::Queues).used;
+    while publish(&publisher, message("backlog/0", "x")).await == Published::Accepted {
+        assert!(used() < 232 << 10, "the follower has {} bytes", used());
+        pace.tick().await;
+    }
+    until("the follower is at its limit", || used() > 216 << 10).await;
 }
 
 /// All queues together hold 2,048 messages.

@@ -109,10 +109,10 @@ async fn a_nearly_full_node_has_room_only_for_what_it_does_not_store() {
     passing.session.subscribe(vec![filter("news")]).await;
     let publisher = cluster.connect(0, "publisher", 600).await;
     let retained = |payload| Message { retain: true, ..message("state", payload) };
-    let stored = [message("jobs", "x"), retained("on")];
+    let stored = [message("jobs", "x"), retained("on"), Message { retain: true, ..message("jobs", "") }];
     let live = [Message { qos: QoS::AtMostOnce, ..message("jobs", "x") }, message("news", "x"), retained("")];
     for is_nearly_full in [false, true, false] {
-        cluster.node(0).set_nearly_full(is_nearly_full);
+        cluster.node(0).set_shortfall(is_nearly_full.into());
         assert!(stored.iter().all(|message| publisher.session.has_room(message) != is_nearly_full));
         assert!(live.iter().all(|message| publisher.session.has_room(message)));
     }

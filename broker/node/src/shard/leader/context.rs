@@ -29,8 +29,6 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>>;
     /// Returns whether a further durable session may be opened for a user who has this many in the shard.
     fn has_room_for_session(&self, of_user: usize) -> bool;
-    /// Returns whether less than the reserve is free on the volume.
-    fn is_nearly_full(&self) -> bool;
     /// Counts a QoS 0 message that was dropped because the leader, a link or its receiver lags.
     fn on_overrun(&self);
     /// Counts a QoS 0 message that was dropped because the node of its receiver has no link.

@@ -2,6 +2,7 @@
 //!
 //! Subscriptions and wills are spread evenly, so each shard has an equal part of their limits. A few queues can hold most messages, so
 //! the shards of a node share one limit for those: each may grow by an equal part of what is free, and its leader renews that grant.
+//! For backlogs it goes by the fullest voter of the shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tracing::warn;
 use super::batch::Waiter;
 use super::flow::Pool;
 use super::{Leader, Term};
-use crate::membership::{FormatLevel, has_replica};
+use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
 use crate::memory_use::MemoryUse;
 use crate::state::ShardReplica;
 
@@ -91,6 +92,13 @@ impl Memory {
         shards.iter().filter_map(|shard| self.replicas.get(shard.index())).map(|replica| replica.index_bytes()).sum()
     }
 
+    /// Returns the bytes of the index of all queues on this node, and on the fullest of it and the other voters.
+    fn totals(&self, sharing: &Sharing) -> Totals {
+        let own = self.index_bytes(&sharing.held);
+        let others = sharing.voters.iter().map(|voter| self.index_bytes(&voter.here) + voter.elsewhere);
+        Totals { own, fullest: others.fold(own, u64::max) }
+    }
+
     /// Returns the most bytes that `count` finds in one of these shards.
     fn fullest(&self, shards: impl Iterator<Item = ShardId>, count: fn(&ShardState) -> u64) -> u64 {
         let replicas = shards.filter_map(|shard| self.replicas.get(shard.index()));
@@ -119,14 +127,15 @@ impl Memory {
 
     /// Returns new limits for a shard whose index has `own` bytes, unless the present ones are near enough. New limits overtake
     /// the `proposed` bytes of retained messages in the batch, so they do not take the room of those away.
-    fn grant(&self, own: u64, proposed: u64, total: u64, present: Option<QueueLimits>) -> Option<QueueLimits> {
+    fn grant(&self, own: u64, proposed: u64, totals: Totals, present: Option<QueueLimits>) -> Option<QueueLimits> {
         // Returns the limit for the shard, and by how much it may be off. Without the lower bound of that, each message would
         // need a new grant once little is free.
-        let part = |limit: u64| match limit.checked_sub(total).map(|free| free / self.shards()) {
+        let part = |limit: u64, total: u64| match limit.checked_sub(total).map(|free| free / self.shards()) {
             Some(part) => (own + part, (part / 2).max(self.budget >> 12)),
             None => (0, 0),
         };
-        let (backlogs, mut all) = (part(self.queue_limits().backlogs), part(self.queue_limits().all));
+        let limits = self.queue_limits();
+        let (backlogs, mut all) = (part(limits.backlogs, totals.fullest), part(limits.all, totals.own));
         if let Some(present) = present.filter(|_| proposed > 0) {
             all.0 = all.0.max(present.all.min(own + proposed));
         }
@@ -136,6 +145,32 @@ impl Memory {
     }
 }
 
+/// The queues with which those of a shard share the limits of its voters.
+#[derive(Debug)]
+pub(super) struct Sharing {
+    /// Shards whose queues count on this node.
+    held: Vec<ShardId>,
+    /// The voters that have queues which this node lacks.
+    voters: Vec<VoterQueues>,
+}
+
+/// The queues of another voter.
+#[derive(Debug, Default)]
+struct VoterQueues {
+    /// Its shards that this node holds too, and reads itself.
+    here: Vec<ShardId>,
+    /// Bytes of the index of its other shards, as their leaders have reported them.
+    elsewhere: u64,
+}
+
+/// Bytes of the index of all queues of a node.
+#[derive(Debug, Clone, Copy)]
+struct Totals {
+    own: u64,
+    /// Of the fullest voter. Reports come late, so it can exceed the limits. It therefore stops only backlogs, and no client that keeps up.
+    fullest: u64,
+}
+
 /// Limits of a shard as far as its leader knows.
 #[derive(Debug)]
 pub(super) struct Limits {
@@ -143,8 +178,8 @@ pub(super) struct Limits {
     subscriptions: Option<u64>,
     /// The same for queues.
     pub(super) queues: Option<QueueLimits>,
-    /// Shards whose queues count towards the limits of this node, as of the last tick.
-    pub(super) held: Vec<ShardId>,
+    /// As of the last tick.
+    pub(super) sharing: Sharing,
     /// Wills that are on their way into the log.
     pub(super) wills: WillBytes,
     /// Epoch and connection of the last claim that this term has admitted or a former one has applied, by node.
@@ -158,9 +193,9 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    pub(super) fn of(state: &ShardState, held: Vec<ShardId>) -> Self {
+    pub(super) fn of(state: &ShardState, sharing: Sharing) -> Self {
         Self {
-            held,
+            sharing,
             subscriptions: state.subscription_limit(),
             queues: state.queue_limits(),
             wills: WillBytes::default(),
@@ -218,13 +253,33 @@ fn has_come_near(bytes: u64, limit: u64, was_near: &mut bool) -> bool {
 }
 
 impl Leader {
+    /// Returns the queues with which the shard shares its limits now.
+    pub(super) fn sharing(&self) -> Sharing {
+        let (own, roster) = (self.raft.node(), self.meta.roster(&self.raft));
+        let voters = |shard| voters_of(GroupId::shard(shard), &roster).0;
+        let shards: Vec<_> =
+            self.raft.groups().into_iter().filter_map(GroupId::as_shard).map(|id| (id, voters(id))).collect();
+        let of_voter = |node: NodeId| {
+            let mut queues = VoterQueues::default();
+            for (shard, voters) in shards.iter().filter(|(_, voters)| voters.contains_key(&node)) {
+                if voters.contains_key(&own) {
+                    queues.here.push(*shard);
+                } else {
+                    queues.elsewhere += self.usage.index_bytes_elsewhere(*shard);
+                }
+            }
+            queues
+        };
+        let others = voters(self.shard).into_keys().map(of_voter).filter(|queues| queues.elsewhere > 0);
+        Sharing { held: self.held_shards(&roster), voters: others.collect() }
+    }
+
     /// Returns all shards but those that this node has given up and not unloaded yet. An empty one counts in any case, because the
     /// node may get its replica, and fill it, before the next call.
-    pub(super) fn held_shards(&self) -> Vec<ShardId> {
-        let roster = self.meta.roster(&self.raft);
+    fn held_shards(&self, roster: &Roster) -> Vec<ShardId> {
         let is_held = |shard: &ShardId| {
             self.memory.index_bytes(&[*shard]) == 0
-                || has_replica(&self.raft, self.raft.node(), GroupId::shard(*shard), &roster)
+                || has_replica(&self.raft, self.raft.node(), GroupId::shard(*shard), roster)
         };
         self.raft.groups().into_iter().filter_map(GroupId::as_shard).filter(is_held).collect()
     }
@@ -248,7 +303,7 @@ impl Leader {
             && let Some(limits) = self.memory.grant(
                 self.replica.index_bytes(),
                 term.readings.proposed_index_bytes(),
-                self.memory.index_bytes(&term.limits.held),
+                self.memory.totals(&term.limits.sharing),
                 term.limits.queues,
             )
         {
@@ -278,14 +333,14 @@ impl Leader {
                  clients that subscribe with + to more than ten levels"
             );
         }
-        let MemoryUse { used: bytes, limit } = self.memory.queue_use(&term.limits.held);
+        let (bytes, limit) = (self.memory.totals(&term.limits.sharing).fullest, self.memory.queue_limits().backlogs);
         if has_come_near(bytes, limit, &mut term.limits.has_warned_of_queues) {
             warn!(
                 shard,
                 bytes,
                 limit,
-                "the queues of this node are near their memory limit, above which offline sessions and long queues miss \
-                 messages; start their consumers, or raise the memory limit"
+                "the queues of a node with this shard are near their memory limit, above which offline sessions and long \
+                 queues miss messages; start their consumers, or raise the memory limit"
             );
         }
     }
@@ -320,6 +375,7 @@ impl Leader {
 
     fn has_room_for_session(&self, state: &ShardState, claim: &Claim) -> bool {
         state.session_bytes() < self.memory.session_limit()
+            && self.usage.has_space_in(self.shard)
             && self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
     }
 }
@@ -347,22 +403,22 @@ mod tests {
     #[test]
     fn a_shard_may_grow_by_its_part_of_what_is_free_and_a_small_change_needs_no_new_grant() {
         let memory = Memory::new(128 * MIB, (0..8).map(|_| ShardReplica::new().0).collect());
-        let first = memory.grant(0, 0, 0, None);
+        let grant =
+            |own, proposed, total, present| memory.grant(own, proposed, Totals { own: total, fullest: total }, present);
+        let first = grant(0, 0, 0, None);
         assert_eq!(first, Some(QueueLimits { backlogs: 28 * MIB, all: 32 * MIB }));
-        assert_eq!(memory.grant(10 * MIB, 0, 10 * MIB, first), None);
-        assert_eq!(memory.grant(64 * MIB, 0, 64 * MIB, first), Some(QueueLimits { backlogs: 84 * MIB, all: 88 * MIB }));
+        assert_eq!(grant(10 * MIB, 0, 10 * MIB, first), None);
+        assert_eq!(grant(64 * MIB, 0, 64 * MIB, first), Some(QueueLimits { backlogs: 84 * MIB, all: 88 * MIB }));
+        assert_eq!(grant(0, 0, 224 * MIB, first), Some(QueueLimits { backlogs: 0, all: 4 * MIB }), "others grew");
         assert_eq!(
-            memory.grant(0, 0, 224 * MIB, first),
-            Some(QueueLimits { backlogs: 0, all: 4 * MIB }),
-            "others grew"
-        );
-        assert_eq!(
-            memory.grant(MIB, 0, 232 * MIB, first),
+            grant(MIB, 0, 232 * MIB, first),
             Some(QueueLimits { backlogs: 0, all: 4 * MIB }),
             "no backlog grows"
         );
-        let all = |proposed| memory.grant(0, proposed, 224 * MIB, first).map(|limits| limits.all);
+        let all = |proposed| grant(0, proposed, 224 * MIB, first).map(|limits| limits.all);
         assert_eq!([MIB, 9 * MIB].map(all), [Some(4 * MIB), Some(9 * MIB)], "proposed messages keep their room");
-        assert_eq!(memory.grant(0, 99 * MIB, 0, first), None, "and get no more");
+        assert_eq!(grant(0, 99 * MIB, 0, first), None, "and get no more");
+        let behind_a_full_voter = memory.grant(0, 0, Totals { own: 0, fullest: 300 * MIB }, first);
+        assert_eq!(behind_a_full_voter, Some(QueueLimits { backlogs: 0, all: 32 * MIB }));
     }
 }

@@ -58,6 +58,7 @@ use crate::membership::FormatLevel;
 use crate::shedding::FrameDelay;
 use crate::state::{MetaReplica, ShardReplica};
 use crate::turn::Turn;
+use crate::usage::ClusterUsage;
 use crate::window::window;
 
 /// Longest time that acknowledgements wait for another operation before they get an entry of their own.
@@ -84,6 +85,8 @@ pub(crate) struct Leader {
     pub format_level: FormatLevel,
     /// Memory of this node for subscriptions, queues and wills.
     pub memory: Memory,
+    /// Space and memory on the other replicas.
+    pub usage: Arc<ClusterUsage>,
     /// Callbacks into the node.
     pub context: Arc<dyn LeaderContext>,
     /// Frames of nodes, and beginnings and ends of links.
@@ -253,14 +256,14 @@ impl Leader {
 
     fn begin(&self, leadership: Leadership) -> Term {
         info!(shard = self.shard.get(), term = leadership.term, "leading the shard");
-        let (group, held) = (GroupId::shard(self.shard), self.held_shards());
+        let (group, sharing) = (GroupId::shard(self.shard), self.sharing());
         self.replica.set_led(true);
         let state = self.replica.state.lock();
         Term {
             number: leadership.term,
             pipeline: self.raft.pipeline(group, leadership.term),
             format_level: state.format_level(),
-            limits: Limits::of(&state, held),
+            limits: Limits::of(&state, sharing),
             loads: Loads::default(),
             links: HashMap::new(),
             batch: Batch::new(state.time()),

@@ -89,7 +89,7 @@ impl Leader {
     /// exactly-once keys, commits the time of an idle shard, and flushes deferred operations.
     pub(super) fn watch_timers(&self, term: &mut Term) {
         let now = term.batch.time();
-        term.limits.held = self.held_shards();
+        term.limits.sharing = self.sharing();
         if self.format_level.is_at_least(FormatLevel::FORGET_KEYS)
             && let Some(forget) = bound_keys(&self.replica, &self.memory)
         {

@@ -1,4 +1,4 @@
-//! Volumes that are really full, on all brokers at once: by queues up to the reserve, and by a foreign file to the last byte.
+//! Volumes that are really full: by queues up to the reserve, and by a foreign file to the last byte.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -80,7 +80,7 @@ impl<'a> Backlog<'a> {
         let mut pace = interval(Duration::from_millis(50));
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            if self.cluster.space(0)?.1 < RESERVE * 2 {
+            if BROKERS.iter().any(|broker| self.cluster.space(*broker).is_ok_and(|(_, free)| free < RESERVE * 2)) {
                 pace.tick().await;
             }
             match self.publish().await {
@@ -133,9 +133,9 @@ async fn drain(cluster: &Cluster, session: usize, ledger: &Ledger) -> Result<()>
     Ok(())
 }
 
-/// Leaves `free` bytes of each volume, once its broker has made the spare file.
-async fn fill_all(cluster: &Cluster, free: u64) -> Result<()> {
-    for broker in BROKERS {
+/// Leaves `free` bytes of the volume of each of these brokers, once it has made the spare file.
+async fn fill_all(cluster: &Cluster, brokers: &[usize], free: u64) -> Result<()> {
+    for &broker in brokers {
         let spare = cluster.volume(broker)?.join("spare");
         let is_made = async || spare.metadata().ok().filter(|file| file.len() > 0);
         until("the broker has its spare file", LIMIT, is_made).await?;
@@ -168,13 +168,16 @@ async fn wait_for_checkpoints(cluster: &Cluster, messages: u64) -> Result<()> {
     Ok(())
 }
 
-async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
+/// Fills the volumes of `small`. The publisher is a client of broker 0.
+async fn fill_with_queues(cluster: &Cluster, small: &[usize]) -> Result<()> {
     cluster.set_reserve(25).await?;
-    fill_all(cluster, RESERVE * 9 / 4).await?;
+    fill_all(cluster, small, RESERVE * 9 / 4).await?;
     let processes = BROKERS.map(|broker| cluster.local.running(broker).ok());
     let mut backlog = Backlog::new(cluster).await?;
     backlog.fill().await?;
-    cluster.says(0, "the volume is nearly full").await?;
+    // The first one that reaches its reserve stops the publisher.
+    let has_said = async || small.iter().copied().find(|broker| cluster.has_said(*broker, "the volume is nearly full"));
+    let full = until("a broker says that its volume is nearly full", LIMIT, has_said).await?;
     let queued = (0..SESSIONS).map(|session| backlog.ledger.flow(&name(session)).acknowledged).sum();
     wait_for_checkpoints(cluster, queued).await?;
     if let Some(seconds) = setting("COVEY_TEST_FULL_SECONDS")? {
@@ -183,7 +186,7 @@ async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
     ensure!(processes == BROKERS.map(|broker| cluster.local.running(broker).ok()), "a broker has ended");
     backlog.drain().await?;
     backlog.resume().await?;
-    cluster.says(0, "the volume has room again").await?;
+    cluster.says(full, "the volume has room again").await?;
     backlog.drain().await?;
     ensure!(processes == BROKERS.map(|broker| cluster.local.running(broker).ok()), "a broker has ended");
     Ok(())
@@ -192,7 +195,19 @@ async fn fill_with_queues(cluster: &Cluster) -> Result<()> {
 #[tokio::test]
 async fn queues_that_reach_the_reserve_are_drained_and_publishing_resumes_by_itself() -> Result<()> {
     let cluster = Cluster::start(VOLUME).await?;
-    let outcome = Box::pin(fill_with_queues(&cluster)).await;
+    let outcome = Box::pin(fill_with_queues(&cluster, &BROKERS)).await;
+    cluster.finish(outcome).await
+}
+
+#[tokio::test]
+async fn a_publisher_on_a_broker_with_room_does_not_fill_the_volume_of_another_broker() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let outcome = async {
+        // The two other volumes reach their reserve only after this one is full.
+        Box::pin(fill_with_queues(&cluster, &[2])).await?;
+        cluster.says(0, "queues have filled the volume of another broker").await
+    };
+    let outcome = outcome.await;
     cluster.finish(outcome).await
 }
 
@@ -201,7 +216,7 @@ async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
     for _ in 0..64 {
         backlog.resume().await?;
     }
-    fill_all(cluster, 0).await?;
+    fill_all(cluster, &BROKERS, 0).await?;
     // Two brokers have no spare file, and the remains of a snapshot instead.
     for broker in [1, 2] {
         let volume = cluster.volume(broker)?;

@@ -380,7 +380,7 @@ impl Leader {
 
     /// Returns what is left of the memory of all queues once the proposed slices and limits are applied.
     fn supply(&self, term: &Term, state: &ShardState) -> Supply {
-        if self.context.is_nearly_full() {
+        if !self.usage.has_space_in(self.shard) {
             return Supply::NoSpace;
         }
         let used = state.index_bytes() + term.readings.proposed_index_bytes();

@@ -88,10 +88,6 @@ impl LeaderContext for Fake {
         true
     }
 
-    fn is_nearly_full(&self) -> bool {
-        false
-    }
-
     fn on_overrun(&self) {}
 
     fn on_unreachable(&self) {}
