@@ -138,7 +138,8 @@ pub enum Operation {
     /// Removes messages from the inbox of a share: those that a member acknowledged, or that have expired.
     ///
     /// Sent by the member's node, which repeats it to each leader until it is committed: a message that a member has
-    /// worked off must not go to another one. `client` is the member, for the leader. Outcome: always [`Outcome::Done`].
+    /// worked off must not go to another one. `client` is the member, for the leader; it is empty if the leader removes
+    /// expired messages. Outcome: always [`Outcome::Done`].
     AcknowledgeShared { share: ShareId, client: Box<str>, sequences: Vec<InboxSeq> },
     /// Asks whether the session exists and has the subscription. Changes nothing.
     ///

@@ -225,11 +225,21 @@ impl ShardState {
     }
 
     /// Applies [`Operation::AcknowledgeShared`](super::command::Operation::AcknowledgeShared).
-    pub(super) fn acknowledge_shared(&mut self, id: ShareId, sequences: &[InboxSeq], rows: &mut dyn Rows) -> Outcome {
+    pub(super) fn acknowledge_shared(
+        &mut self,
+        id: ShareId,
+        client: &str,
+        sequences: &[InboxSeq],
+        rows: &mut dyn Rows,
+    ) -> Outcome {
         let Some(share) = self.shares.get_mut(&id) else { return Outcome::Done };
         let mut sequences = sequences.to_vec();
         sequences.sort_unstable();
         let removed = share.inbox.remove(&sequences, |_| true);
+        if client.is_empty() {
+            // Counted here, because the leader may find a message again before its removal is applied.
+            self.effects.push(Effect::Expired(removed.len() as u64));
+        }
         self.forget_slots(id, removed, rows);
         Outcome::Done
     }

@@ -68,7 +68,7 @@ pub enum Effect {
     Will(u64),
     /// This many inboxes were full and did not take a message.
     Missed(u64),
-    /// This many expired messages were removed from the inbox of an offline session.
+    /// This many expired messages were removed from the inbox of an offline session, or from that of a share.
     Expired(u64),
     /// The session with this client id, or the share with this text, has ended with so many messages in its inbox.
     Discarded(Box<str>, u64),
@@ -195,7 +195,9 @@ impl ShardState {
             Operation::Join(join) => self.join(join, rows),
             Operation::Leave { share, client, owner } => self.leave_share(&share, &client, owner, rows),
             Operation::Dismiss { share, client, joined } => self.dismiss(share, &client, joined, rows),
-            Operation::AcknowledgeShared { share, sequences, .. } => self.acknowledge_shared(share, &sequences, rows),
+            Operation::AcknowledgeShared { share, client, sequences } => {
+                self.acknowledge_shared(share, &client, &sequences, rows)
+            }
             Operation::DropExpired { session, owner, sequences } => self.drop_expired(session, owner, &sequences, rows),
             Operation::ForgetKeys { keep_bytes } => {
                 self.keys.shrink_to(keep_bytes, self.header.time, rows);

@@ -1,12 +1,14 @@
 //! Shared subscriptions across several nodes.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::{PacketId, QoS, ReasonCode};
 use covey_mqtt::session::{Connected, Ended, Event, Message, Published, Session, Subscription};
 use futures::FutureExt as _;
 
+use crate::one_shard::{disconnect, single_node_with, subscribe, take};
 use crate::test_cluster::{TestCluster, delivery, filter, message, receive, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
@@ -322,4 +324,37 @@ async fn a_member_whose_session_has_expired_is_removed() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     panic!("the share has outlived the session of its only member");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_messages_make_room_in_the_queue_of_a_share_whose_members_are_offline() {
+    // After a restart the expiry of a message is only on disk.
+    for restarts in [false, true] {
+        let mut cluster = single_node_with(|config| config.sessions.max_queued_messages = 3).await;
+        let worker = cluster.admitted(0, "worker").await;
+        subscribe(&worker.session, filter(SHARE)).await;
+        disconnect(&worker.session).await;
+        let publisher = cluster.admitted(0, "publisher").await;
+        for (payload, expiry) in [("first", None), ("short", Some(3)), ("second", Some(600))] {
+            let mut job = message("jobs/a", payload);
+            job.properties.message_expiry_interval = expiry;
+            assert_eq!(publisher.session.publish(job, None).await, Published::Accepted);
+        }
+        drop((worker, publisher));
+        if restarts {
+            cluster.stop(0).await;
+            cluster.start(0).await;
+        }
+        until("a message has expired", || cluster.counts.expired.load(Ordering::Relaxed) == 1).await;
+        let publisher = cluster.admitted(0, "publisher").await;
+        for (payload, expected) in [("third", Published::Accepted), ("fourth", Published::QuotaExceeded)] {
+            assert_eq!(publisher.session.publish(message("jobs/a", payload), None).await, expected);
+        }
+        let mut worker = cluster.admitted(0, "worker").await;
+        for payload in ["first", "second", "third"] {
+            assert_eq!(take(&mut worker).await, payload);
+        }
+        drop((worker, publisher));
+        cluster.stop(0).await;
+    }
 }

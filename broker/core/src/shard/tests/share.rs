@@ -69,6 +69,23 @@ fn a_message_waits_once_for_all_members_and_goes_with_the_acknowledgement_of_one
 }
 
 #[test]
+fn an_expired_message_is_counted_once_and_an_acknowledged_one_is_not() {
+    let mut shard = Shard::default();
+    shard.apply(join("one", 1, QoS::AtLeastOnce, false));
+    for _ in 0..3 {
+        shard.publish("jobs/a");
+    }
+    let (share, _) = shard.state.share_of(SHARE).unwrap();
+    let counted = [("one", 1), ("", 3), ("", 3)].map(|(client, count)| {
+        let sequences = (0..count).map(InboxSeq::new).collect();
+        shard.apply(Operation::AcknowledgeShared { share, client: client.into(), sequences });
+        let expired = |effect| if let Effect::Expired(count) = effect { count } else { 0 };
+        shard.state.take_effects().into_iter().map(expired).sum::<u64>()
+    });
+    assert_eq!(counted, [0, 2, 0]);
+}
+
+#[test]
 fn a_share_ends_with_its_last_member_and_a_new_one_has_another_number() {
     let mut shard = Shard::default();
     shard.apply(join("one", 1, QoS::AtLeastOnce, false));

@@ -1,4 +1,5 @@
-//! The search for expired messages in the inboxes of offline sessions; the leader continues it each second.
+//! The search for expired messages in the inboxes of offline sessions, and of shares without a connected member. The leader continues
+//! it each second.
 //!
 //! The expiry of a message is in its body, which may be on disk. So only inboxes that are short of room are searched, each
 //! turn has a budget, and an inbox is read again only when a message in it is due. A turn looks at the bodies in the cache first, and at the
@@ -7,13 +8,14 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 
-use covey_core::shard::{Operation, Session, SessionId, ShardState, Slot};
+use covey_core::shard::{Inbox, Limits, Operation, Session, SessionId, ShardState, Share, ShareId, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::delivery::MAX_WINDOW;
 use super::loads::{Load, Loaded};
 use super::memory::is_near_backlog_limit;
 use super::sent::{Sent, SentMessages};
+use super::shares::Shares;
 
 /// Budget of a turn. A message costs 1; reading it from its row costs [`ROW_COST`] and 1 per KiB more.
 const BUDGET: usize = 4096;
@@ -26,9 +28,9 @@ const NEVER: u64 = u64::MAX;
 /// The search of one term.
 #[derive(Debug, Default)]
 pub(super) struct Expiry {
-    /// Progress in the inboxes that are searched, by session and its last owner.
-    passes: HashMap<(SessionId, OwnerEpoch), Pass>,
-    /// Session that was searched last. The next turn begins behind it.
+    /// Progress in the inboxes that are searched, by their number and the last owner of a session.
+    passes: HashMap<(SessionId, Option<OwnerEpoch>), Pass>,
+    /// Inbox that was searched last. The next turn begins behind it.
     last: SessionId,
 }
 
@@ -49,6 +51,41 @@ impl Pass {
     const NEW: Self = Self { next: InboxSeq::FIRST, due: NEVER, first_unsent: None, expired_at_head: 0 };
 }
 
+/// A session or a share that receives nothing at present.
+#[derive(Clone, Copy)]
+enum Offline<'a> {
+    Session(&'a Session),
+    Share(&'a Share),
+}
+
+impl<'a> Offline<'a> {
+    fn inbox(self) -> (&'a Inbox, Limits) {
+        match self {
+            Self::Session(session) => (&session.inbox, session.profile.limits),
+            Self::Share(share) => (&share.inbox, share.limits()),
+        }
+    }
+
+    fn owner(self) -> Option<OwnerEpoch> {
+        match self {
+            Self::Session(session) => Some(session.profile.owner),
+            Self::Share(_) => None,
+        }
+    }
+
+    /// Returns whether the inbox is half full, has refused a message or takes memory that is short.
+    fn needs_room(self, is_memory_short: bool) -> bool {
+        let (inbox, limits) = self.inbox();
+        let is_half_full = inbox.len() >= limits.messages as usize / 2 || inbox.bytes() >= limits.bytes / 2;
+        is_half_full || inbox.has_missed() || (is_memory_short && !inbox.is_empty())
+    }
+}
+
+/// Returns the operation that removes expired messages from the inbox of a share.
+pub(super) fn drop_from_share(share: ShareId, sequences: Vec<InboxSeq>) -> Operation {
+    Operation::AcknowledgeShared { share, client: Box::default(), sequences }
+}
+
 /// What a turn reads, and what is left of its budget.
 struct Turn<'a> {
     state: &'a ShardState,
@@ -63,24 +100,32 @@ struct Turn<'a> {
 impl Expiry {
     /// Continues the search at shard time `now` (milliseconds). Returns the operations that remove what it has found, and the load
     /// that it needs to complete the turn.
-    pub(super) fn search(&mut self, state: &ShardState, sent: &SentMessages, now: u64) -> (Vec<Operation>, Load) {
+    pub(super) fn search(
+        &mut self,
+        state: &ShardState,
+        sent: &SentMessages,
+        shares: &Shares,
+        now: u64,
+    ) -> (Vec<Operation>, Load) {
         let (mut load, loaded) = (Load::default(), Loaded::default());
         let mut turn = Turn { state, loaded: &loaded, sent, now, budget: BUDGET, load: Some(&mut load) };
         let is_memory_short = is_near_backlog_limit(state);
-        let (earlier, later): (Vec<_>, Vec<_>) = state
-            .offline_sessions()
-            .filter(|(_, session)| needs_room(session, is_memory_short))
-            .partition(|(id, _)| *id <= self.last);
+        let sessions = state.offline_sessions().map(|(id, session)| (id, Offline::Session(session)));
+        let shares =
+            state.shares().filter(|(id, _)| shares.is_offline(*id)).map(|(id, share)| (id, Offline::Share(share)));
+        let mut inboxes: Vec<_> =
+            sessions.chain(shares).filter(|(_, offline)| offline.needs_room(is_memory_short)).collect();
+        inboxes.sort_by_key(|(id, _)| (*id <= self.last, *id));
         let former = std::mem::take(&mut self.passes);
         let mut operations = Vec::new();
-        for (id, session) in later.into_iter().chain(earlier) {
-            let owner = session.profile.owner;
+        for (id, offline) in inboxes {
+            let owner = offline.owner();
             let mut pass = former.get(&(id, owner)).copied().unwrap_or(Pass::NEW);
             if turn.budget > 0 {
                 self.last = id;
                 let decoded = Cell::new(0);
-                operations.extend(turn.drop_expired(id, session, &mut pass, &decoded));
-                // Charged afterwards, or a session whose first slots take the whole budget would never get beyond them.
+                operations.extend(turn.drop_expired(id, offline, &mut pass, &decoded));
+                // Charged afterwards, or an inbox whose first slots take the whole budget would never get beyond them.
                 turn.budget = turn.budget.saturating_sub(decoded.get());
             }
             self.passes.insert((id, owner), pass);
@@ -94,24 +139,19 @@ impl Expiry {
         loaded: &Loaded,
         state: &ShardState,
         sent: &SentMessages,
+        shares: &Shares,
         now: u64,
     ) -> Vec<Operation> {
         let mut turn = Turn { state, loaded, sent, now, budget: BUDGET, load: None };
         let search = |id: &SessionId| {
-            let session = state.session(*id)?;
+            let share = || state.share(*id).filter(|_| shares.is_offline(*id)).map(Offline::Share);
+            let offline = state.session(*id).map(Offline::Session).or_else(share)?;
             // A client that has returned meanwhile has another owner epoch.
-            let pass = self.passes.get_mut(&(*id, session.profile.owner))?;
-            turn.drop_expired(*id, session, pass, &Cell::new(0))
+            let pass = self.passes.get_mut(&(*id, offline.owner()))?;
+            turn.drop_expired(*id, offline, pass, &Cell::new(0))
         };
         loaded.inboxes.iter().filter_map(search).collect()
     }
-}
-
-/// Returns whether the inbox of an offline session is half full, has refused a message or takes memory that is short.
-fn needs_room(session: &Session, is_memory_short: bool) -> bool {
-    let (inbox, limits) = (&session.inbox, session.profile.limits);
-    let is_half_full = inbox.len() >= limits.messages as usize / 2 || inbox.bytes() >= limits.bytes / 2;
-    is_half_full || inbox.has_missed() || (is_memory_short && !inbox.is_empty())
 }
 
 impl Turn<'_> {
@@ -119,36 +159,41 @@ impl Turn<'_> {
     fn drop_expired(
         &mut self,
         id: SessionId,
-        session: &Session,
+        offline: Offline<'_>,
         pass: &mut Pass,
         decoded: &Cell<usize>,
     ) -> Option<Operation> {
-        let sequences = self.search(id, session, pass, decoded);
-        (!sequences.is_empty()).then_some(Operation::DropExpired {
-            session: id,
-            owner: session.profile.owner,
-            sequences,
+        let sequences = self.search(id, offline, pass, decoded);
+        (!sequences.is_empty()).then(|| match offline {
+            Offline::Session(session) => {
+                Operation::DropExpired { session: id, owner: session.profile.owner, sequences }
+            }
+            Offline::Share(_) => drop_from_share(id, sequences),
         })
     }
 
     /// Returns expired messages of one inbox, oldest first. Adds the cost of the slots that it has decoded to `decoded`.
-    fn search(&mut self, id: SessionId, session: &Session, pass: &mut Pass, decoded: &Cell<usize>) -> Vec<InboxSeq> {
-        let (sent, now) = (self.sent, self.now);
+    fn search(&mut self, id: SessionId, offline: Offline<'_>, pass: &mut Pass, decoded: &Cell<usize>) -> Vec<InboxSeq> {
+        let ((inbox, _), sent, now) = (offline.inbox(), self.sent, self.now);
+        let sent = |sequence: InboxSeq, slot: &Slot| match offline {
+            Offline::Session(session) => sent.before(id, session, sequence, slot),
+            // No member gets an expired message, also if another one has had it.
+            Offline::Share(_) => Sent::No,
+        };
         let count = |(_, slot): &(InboxSeq, Slot)| {
             decoded.update(|cost| cost + 1 + slot.identifiers.len() / IDENTIFIERS_PER_COST);
         };
-        let slots = |from| session.inbox.from(from).inspect(count);
+        let slots = |from| inbox.from(from).inspect(count);
         // A former leader has sent no more QoS 2 messages than a window holds.
         let oldest = slots(InboxSeq::FIRST).take(BUDGET);
-        let mut held =
-            oldest.filter(|(sequence, slot)| sent.before(id, session, *sequence, slot).may_hold_packet_id(slot));
+        let mut held = oldest.filter(|(sequence, slot)| sent(*sequence, slot).may_hold_packet_id(slot));
         let first_unsent = *pass.first_unsent.get_or_insert_with(|| {
-            held.nth(usize::from(MAX_WINDOW)).map_or(session.profile.dup_below, |(sequence, _)| sequence)
+            held.nth(usize::from(MAX_WINDOW)).map_or_else(|| inbox.next(), |(sequence, _)| sequence)
         });
         // A delivery that has begun is completed ([MQTT-4.3.3-7]).
         let unsent = |from| {
             slots(from).filter(|(sequence, slot)| {
-                let sent = sent.before(id, session, *sequence, slot);
+                let sent = sent(*sequence, slot);
                 !slot.received && sent != Sent::Yes && (*sequence >= first_unsent || !sent.may_hold_packet_id(slot))
             })
         };
@@ -178,7 +223,7 @@ impl Turn<'_> {
             }
         }
         // The messages that were passed over stay sent for as long as the session is offline.
-        pass.next = session.inbox.next();
+        pass.next = inbox.next();
         if pass.due <= now {
             *pass = Pass::NEW;
         }
@@ -231,12 +276,13 @@ mod tests {
     impl Disk {
         /// Does one turn with its load, and returns the operations.
         fn search(&self, expiry: &mut Expiry, state: &ShardState, sent: &SentMessages, now: u64) -> Vec<Operation> {
-            let (mut operations, load) = expiry.search(state, sent, now);
+            let shares = Shares::default();
+            let (mut operations, load) = expiry.search(state, sent, &shares, now);
             let loaded = load.read(|id| {
                 self.reads.set(self.reads.get() + 1);
                 self.rows.get(&*ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
             });
-            operations.extend(expiry.on_loaded(&loaded, state, sent, now));
+            operations.extend(expiry.on_loaded(&loaded, state, sent, &shares, now));
             operations
         }
     }
@@ -313,7 +359,7 @@ mod tests {
         );
         let costs = [(); 2].map(|()| {
             let decoded = Cell::new(0);
-            assert_eq!(turn.search(1, state.session(1).unwrap(), &mut pass, &decoded), []);
+            assert_eq!(turn.search(1, Offline::Session(state.session(1).unwrap()), &mut pass, &decoded), []);
             decoded.get()
         });
         assert_eq!(costs, [200, 0]);

@@ -99,7 +99,7 @@ impl Leader {
         push_slice(&mut term.batch, term.due_sessions.begin(&state, now));
         if self.format_level.is_at_least(FormatLevel::DROP_EXPIRED) {
             term.loads.start(Consumer::Expiry, &self.bodies, || {
-                let (expired, load) = term.expiry.search(&state, term.deliveries.sent(), now);
+                let (expired, load) = term.expiry.search(&state, term.deliveries.sent(), &term.shares, now);
                 term.batch.push_all(expired);
                 load
             });

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::batch::{Completed, MAX_OPERATIONS, Waiter};
 use super::bodies::{Wait, charge_texts, item};
+use super::expiry::drop_from_share;
 use super::loads::{Consumer, Loaded};
 use super::retained::Slice;
 use super::routes::Step;
@@ -145,9 +146,7 @@ impl Leader {
                 term.shares.hand_out(&state, read)
             };
             for (share, sequences) in handed.expired {
-                self.context.on_expired(sequences.len() as u64);
-                let client = Box::default();
-                term.batch.push(Operation::AcknowledgeShared { share, client, sequences }, Waiter::None);
+                term.batch.push(drop_from_share(share, sequences), Waiter::None);
             }
             for (link, frame) in &mut handed.output {
                 if let (Some(link), FromShard::DeliverShared(delivery)) = (term.links.get(link), frame) {

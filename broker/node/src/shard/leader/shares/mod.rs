@@ -220,6 +220,11 @@ impl Shares {
         self.handouts.get(&id).is_some_and(|handout| handout.takers.contains_key(client))
     }
 
+    /// Returns whether no member of the share is connected, and no node may still report one.
+    pub(super) fn is_offline(&self, id: ShareId) -> bool {
+        self.handouts.get(&id).is_none_or(|handout| handout.takers.is_empty() && handout.awaits == Reports::None)
+    }
+
     /// Returns the member that gets the next QoS 0 message, with its link, owner epoch and options. `None` if none is
     /// connected.
     pub(super) fn next_taker(&mut self, id: ShareId, share: &Share) -> Option<(LinkId, Arc<str>, OwnerEpoch, Options)> {

@@ -405,3 +405,22 @@ fn a_message_from_a_former_leader_waits_for_a_node_whose_link_has_ended() {
     world.acknowledge("two", 0);
     assert_eq!(world.hand_out(), []);
 }
+
+#[test]
+fn a_share_is_offline_while_no_member_is_connected_or_may_be_reported() {
+    type Step = fn(&mut World);
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let mut world = World::new(&[("one", options)]);
+    let steps: [(&str, Step, bool); 6] = [
+        ("no member has connected", |_| {}, true),
+        ("one has", |world| world.open("one", 1, 1, &[]), false),
+        ("its link has ended", |world| world.shares.drop_link(1), false),
+        ("its node has not reported it", |world| world.shares.end_reports(&world.state), true),
+        ("another leader begins", |world| world.shares = Shares::new(&world.state), false),
+        ("no node has reported it", |world| world.shares.end_reports(&world.state), true),
+    ];
+    for (what, step, is_offline) in steps {
+        step(&mut world);
+        assert_eq!(world.shares.is_offline(world.id()), is_offline, "{what}");
+    }
+}
