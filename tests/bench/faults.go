@@ -65,10 +65,10 @@ func (o options) measureFaults(all *table, parent string) error {
 	}{{caseKilled, o.kills, afterKill, kill}, {casePaused, o.pauses, pause + afterKill, suspend}}
 	for _, f := range faults {
 		for range f.count {
-			err := withBroker(parent, o.programs.startCovey(3), func(b *running) {
+			err := withBroker(parent, o.programs.startCovey(o.faultNodes), func(b *running) {
 				result, err := outage(b, f.duration, f.fault)
 				fmt.Fprintf(os.Stderr, "bench: %s: %s\n", f.name, short(result.Max))
-				all.add(nameNow+threeNodes, f.name, 1, result, err)
+				all.add(fmt.Sprintf("%s, %d nodes", nameNow, o.faultNodes), f.name, 1, result, err)
 			})
 			if err != nil {
 				return err

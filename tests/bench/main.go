@@ -25,6 +25,7 @@ type options struct {
 	cases       *regexp.Regexp
 	kills       int
 	pauses      int
+	faultNodes  int
 	growth      string // directory for the pictures; empty unless growth is measured
 	backlog     int
 	paired      bool
@@ -45,8 +46,9 @@ func main() {
 	flag.StringVar(&o.directory, "dir", "", "`directory` for the brokers' data, on the disk to be measured")
 	flag.DurationVar(&o.duration, "duration", 3*time.Second, "`time` of each case, after half a second of warm-up")
 	flag.IntVar(&o.connections, "connections", 2000, "`number` of idle connections whose memory is measured")
-	flag.IntVar(&o.kills, "kills", 0, "how `often` one of three nodes of Covey is killed")
-	flag.IntVar(&o.pauses, "pauses", 0, "how `often` one of three nodes of Covey is paused for 10 s")
+	flag.IntVar(&o.kills, "kills", 0, "how `often` a node of Covey is killed")
+	flag.IntVar(&o.pauses, "pauses", 0, "how `often` a node of Covey is paused for 10 s")
+	flag.IntVar(&o.faultNodes, "fault-nodes", 3, "`number` of nodes for -kills and -pauses; the goals are those of three")
 	flag.StringVar(&o.growth, "growth", "", "measure only Covey, once, in the cases cores, shards, sessions and backlog, and draw them into this `directory`")
 	flag.IntVar(&o.backlog, "backlog", 1_000_000, "`number` of messages that the case backlog of -growth queues")
 	flag.BoolVar(&pinned, "pin", false, "run the brokers on core 0 and the clients on core 1")

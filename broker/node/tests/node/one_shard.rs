@@ -54,11 +54,7 @@ pub(crate) async fn undisturbed(configure: fn(&mut Config), scenario: impl Async
         if Box::pin(scenario(&mut attempt)).await.is_some() {
             return;
         }
-        for ordinal in 0..3 {
-            if attempt.nodes[ordinal].is_some() {
-                attempt.stop(ordinal).await;
-            }
-        }
+        attempt.stop_all().await;
     }
     panic!("the scenario has not set its situation up in three attempts");
 }

@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::QoS;
-use covey_mqtt::session::{Message, Published, Session, Sessions};
+use covey_mqtt::session::{Connected, Message, Published, Session, Sessions};
 use covey_node::NodeSession;
 use covey_types::{GroupId, ShardId};
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, timeout};
 
-use crate::one_shard::{self, undisturbed};
+use crate::one_shard::{self, SHARD, publish, subscribe, take, undisturbed};
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
 
 const WORKERS: usize = 64;
@@ -43,6 +43,77 @@ async fn nodes_that_were_removed_from_a_shard_find_its_next_leader() {
         assert_eq!(published.expect("no acknowledgement within 20 s"), Published::Accepted, "worker {worker}");
         assert_eq!(receive(session).await.0, "after", "worker {worker}");
     }
+}
+
+/// Returns five nodes with one shard, which node 0 leads, and a durable subscriber of `jobs` on node 4, which has no replica.
+async fn worker_without_replica() -> (TestCluster, Connected<NodeSession>) {
+    let cluster = Box::pin(TestCluster::linked(5, |config| config.cluster.shards = 1)).await;
+    let leaders = [(GroupId::META, 1), (GroupId::RETAINED, 1), (SHARD, 0)];
+    join_all(leaders.map(|(group, ordinal)| cluster.lead(group, ordinal))).await;
+    let worker = cluster.admit(4, request("worker", 600)).await;
+    subscribe(&worker.session, filter("jobs")).await;
+    (cluster, worker)
+}
+
+/// Lets the leader fail. Returns how long after the election of the next one a publish on node 4 is acknowledged.
+async fn delay_without_replica(fail: impl AsyncFnOnce(&mut TestCluster)) -> Duration {
+    let (mut cluster, mut worker) = worker_without_replica().await;
+    // The election lasts long enough for node 4 to ask the former leader again.
+    cluster.links().delay(1, 2, Duration::from_millis(20));
+    fail(&mut cluster).await;
+    let elected = async {
+        until("another node leads", || (1..3).any(|ordinal| cluster.node(ordinal).leads(SHARD))).await;
+        Instant::now()
+    };
+    let acknowledged = async {
+        assert_eq!(publish(&worker.session, message("jobs", "job")).await, Published::Accepted);
+        Instant::now()
+    };
+    let (elected, acknowledged) = tokio::join!(elected, acknowledged);
+    assert_eq!(take(&mut worker).await, "job");
+    cluster.stop_all().await;
+    acknowledged - elected
+}
+
+/// Connecting to the former leader takes a second, and its silent connection lasts for up to three. The machine may be busy, so one
+/// of three attempts has to stay below half a second.
+async fn assert_prompt(fail: impl AsyncFn(&mut TestCluster)) {
+    let mut delays = Vec::new();
+    while delays.last().is_none_or(|delay| *delay > Duration::from_millis(500)) {
+        assert!(delays.len() < 3, "the node has found the next leader after {delays:?}");
+        delays.push(Box::pin(delay_without_replica(&fail)).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_replica_finds_the_successor_of_a_dead_leader_at_once() {
+    assert_prompt(async |cluster| cluster.stop(0).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_replica_finds_the_successor_of_a_silent_leader_at_once() {
+    assert_prompt(async |cluster| (1..5).for_each(|other| cluster.links().cut(0, other))).await;
+}
+
+/// A round trip of 1.2 s is too long for the pings that watch a leader, and short enough for the connection of the link. A QoS 0
+/// message that finds no link is counted. A stall of the machine can end the link too, so there are three attempts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_replica_keeps_its_link_to_a_leader_whose_pings_are_late() {
+    for _ in 0..3 {
+        let (mut cluster, worker) = worker_without_replica().await;
+        cluster.links().delay(0, 4, Duration::from_millis(600));
+        let mut pace = tokio::time::interval(Duration::from_millis(20));
+        for _ in 0..150 {
+            pace.tick().await;
+            worker.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message("jobs", "") });
+        }
+        let without_link = cluster.counts.unreachable.load(Ordering::Relaxed);
+        cluster.stop_all().await;
+        if without_link == 0 {
+            return;
+        }
+    }
+    panic!("the link has ended in each attempt");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

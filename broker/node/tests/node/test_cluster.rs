@@ -151,7 +151,12 @@ impl TestCluster {
 
     /// Returns three nodes that serve, and whose [`links`](Self::links) can be cut.
     pub(crate) async fn with_links(configure: impl FnOnce(&mut Config)) -> Self {
-        let mut cluster = Self::build(3, true, configure).await;
+        Self::linked(3, configure).await
+    }
+
+    /// The same with any number of nodes.
+    pub(crate) async fn linked(count: u32, configure: impl FnOnce(&mut Config)) -> Self {
+        let mut cluster = Self::build(count, true, configure).await;
         cluster.form().await;
         cluster.settled().await;
         cluster.all_serve().await;
@@ -282,6 +287,15 @@ impl TestCluster {
         tokio::time::timeout(Duration::from_secs(10), running.node.stop()).await.expect("the tasks did not end");
         running.log.close();
         running.membership.identity().release();
+    }
+
+    /// Stops the nodes that run.
+    pub(crate) async fn stop_all(&mut self) {
+        for ordinal in 0..self.nodes.len() {
+            if self.nodes[ordinal].is_some() {
+                self.stop(ordinal).await;
+            }
+        }
     }
 
     /// Returns the request that forms a cluster of the running nodes.

@@ -60,9 +60,9 @@ pub(crate) trait DeliverySink: Send + Sync + 'static {
 
 /// Finds the shard's leader and opens a link to it.
 pub(crate) trait ShardDialer: Send + Sync + 'static {
-    /// Returns both ends of a link; `None` if no leader is known or reached. `attempt` counts the links that were tried since
-    /// the last leader was lost, from 0: where the leader is not known, each attempt asks another node.
-    fn dial(&self, shard: ShardId, attempt: usize) -> BoxFuture<'_, Option<Link>>;
+    /// Returns both ends of a link on which `attach` was sent; `None` if the caller is to try again. It may wait for as long as the
+    /// shard has no leader.
+    fn dial(self: Arc<Self>, shard: ShardId, attach: ToShard) -> BoxFuture<'static, Option<Link>>;
 }
 
 /// Client of one shard; one per node and shard.

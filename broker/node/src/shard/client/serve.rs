@@ -19,8 +19,10 @@ use crate::shard::late_ends::LateEnds;
 use crate::shard::link::{Link, LinkSender};
 use crate::shard::wire::{FromShard, SharedDelivery, ToShard};
 
-/// Timeout of a connection attempt to the leader, and interval of the check for a stalled link.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval of the check for a stalled link.
+const STALL_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval at which abandoned calls are dropped while the shard is unreachable.
+const TIDY_INTERVAL: Duration = Duration::from_secs(1);
 /// A link without any answer for this long, while operations wait, is reopened. The time for the largest message is added.
 /// Resends are deduplicated.
 const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,8 +34,6 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Search {
     /// When the last leader was lost, or the epoch began.
     since: Instant,
-    /// Number of links that were tried.
-    attempts: usize,
     /// True once this search was logged as unsuccessful.
     logged: bool,
     /// When abandoned calls were last dropped, or the search began.
@@ -65,7 +65,7 @@ impl ShardClient {
             let pause = if self.state.lock().epoch.is_none() { 20 } else { 10 };
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = self.serve(&*dialer, &*sink) => {}
+                () = self.serve(dialer.clone(), &*sink) => {}
                 never = self.report_members() => match never {},
             }
             self.state.lock().link = None;
@@ -77,21 +77,22 @@ impl ShardClient {
     }
 
     /// Opens one link and serves it until it breaks or the epoch changes.
-    async fn serve(&self, dialer: &impl ShardDialer, sink: &impl DeliverySink) {
-        let (epoch, stale, attempt) = {
+    async fn serve(&self, dialer: Arc<impl ShardDialer>, sink: &impl DeliverySink) {
+        let (epoch, stale) = {
             let mut state = self.state.lock();
             let Some(epoch) = state.epoch else { return };
-            (epoch, state.stale.clone(), state.next_attempt())
+            state.search.get_or_insert_with(Search::new);
+            (epoch, state.stale.clone())
         };
-        self.log_long_search();
-        self.state.lock().drop_abandoned_calls();
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial(self.shard, attempt)).await;
-        let Some(link) = connecting.ok().flatten() else { return };
         // The sessions follow one by one: together they could exceed the limit of a frame.
         let attach = ToShard::Attach { shard: self.shard, node: self.node, epoch, sessions: Vec::new() };
-        if !link.to.send(attach) {
-            return;
-        }
+        let link = tokio::select! {
+            biased;
+            () = stale.cancelled() => None,
+            never = self.watch_search() => match never {},
+            link = dialer.dial(self.shard, attach) => link,
+        };
+        let Some(link) = link else { return };
         self.state.lock().waiting = None;
         let (flow, answering) = Flow::new(link.to.clone());
         tokio::select! {
@@ -123,9 +124,18 @@ impl ShardClient {
         }
     }
 
+    /// Logs a long search, and bounds what the node holds during it.
+    async fn watch_search(&self) -> Infallible {
+        loop {
+            self.log_long_search();
+            self.state.lock().drop_abandoned_calls();
+            tokio::time::sleep(TIDY_INTERVAL).await;
+        }
+    }
+
     async fn until_stuck(&self) {
         while !self.is_stuck() {
-            tokio::time::sleep(CONNECT_TIMEOUT).await;
+            tokio::time::sleep(STALL_INTERVAL).await;
             self.log_long_search();
         }
     }
@@ -273,6 +283,10 @@ impl ShardClient {
 }
 
 impl Search {
+    fn new() -> Self {
+        Self { since: Instant::now(), logged: false, tidied: Instant::now() }
+    }
+
     fn is_long(&self) -> bool {
         self.since.elapsed() > UNREACHABLE_AFTER
     }
@@ -283,7 +297,7 @@ impl State {
     /// they send them again.
     fn drop_abandoned_calls(&mut self) {
         use Operation::{Pubrec, Release, Subscribe, Unsubscribe};
-        let is_due = |search: &&mut Search| search.is_long() && search.tidied.elapsed() >= Duration::from_secs(1);
+        let is_due = |search: &&mut Search| search.is_long() && search.tidied.elapsed() >= TIDY_INTERVAL;
         let Some(search) = self.search.as_mut().filter(is_due) else { return };
         search.tidied = Instant::now();
         self.calls.retain(|_, call| {
@@ -291,17 +305,5 @@ impl State {
                 matches!(call.operation, Subscribe { .. } | Unsubscribe { .. } | Pubrec { .. } | Release { .. });
             !(is_request && call.answer.is_closed())
         });
-    }
-
-    /// Returns the number of the next attempt to find the leader, from 0.
-    fn next_attempt(&mut self) -> usize {
-        let search = self.search.get_or_insert_with(|| Search {
-            since: Instant::now(),
-            attempts: 0,
-            logged: false,
-            tidied: Instant::now(),
-        });
-        search.attempts += 1;
-        search.attempts - 1
     }
 }

@@ -45,7 +45,8 @@ fn the_window_takes_fewer_messages_while_they_match_many_inboxes() {
 struct SlowLeader(mpsc::UnboundedSender<(ToShard, Option<Charge>)>);
 
 impl ShardDialer for SlowLeader {
-    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+    fn dial(self: Arc<Self>, _: ShardId, attach: ToShard) -> BoxFuture<'static, Option<Link>> {
+        self.0.send((attach, None)).unwrap();
         let from = futures::stream::iter([FromShard::Attached]).chain(futures::stream::pending()).boxed();
         Box::pin(std::future::ready(Some(Link { to: LinkSender::Remote(self.0.clone()), from })))
     }
@@ -133,7 +134,7 @@ async fn a_new_leader_gets_a_disconnect_before_the_messages_and_a_broken_connect
 struct NoLeader;
 
 impl ShardDialer for NoLeader {
-    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+    fn dial(self: Arc<Self>, _: ShardId, _: ToShard) -> BoxFuture<'static, Option<Link>> {
         Box::pin(std::future::ready(None))
     }
 }
@@ -162,7 +163,7 @@ async fn an_unreachable_shard_keeps_no_request_of_a_client_that_has_gone_but_its
 struct CostlyFrames(mpsc::UnboundedSender<(ToShard, Option<Charge>)>, AtomicU64);
 
 impl ShardDialer for CostlyFrames {
-    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+    fn dial(self: Arc<Self>, _: ShardId, _: ToShard) -> BoxFuture<'static, Option<Link>> {
         let frames = (0..10).map(|_| FromShard::Lost { client: "c".into(), owner: OwnerEpoch::FIRST });
         let from = futures::stream::iter(frames).chain(futures::stream::pending()).boxed();
         Box::pin(std::future::ready(Some(Link { to: LinkSender::Remote(self.0.clone()), from })))
@@ -211,7 +212,7 @@ struct Crowded {
 }
 
 impl ShardDialer for Crowded {
-    fn dial(&self, _: ShardId, _: usize) -> BoxFuture<'_, Option<Link>> {
+    fn dial(self: Arc<Self>, _: ShardId, _: ToShard) -> BoxFuture<'static, Option<Link>> {
         Box::pin(std::future::ready(self.link.lock().take()))
     }
 }

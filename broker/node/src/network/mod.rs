@@ -1,25 +1,25 @@
 //! Requests and streams to other nodes: to the leaders of shards, to the meta leader and to nodes with transient
 //! sessions.
 
+mod shard_leader;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto::{AwaitRouteRequest, Frame, peer_client::PeerClient};
-use covey_raft::{Channels, MAX_MESSAGE, Purpose, RaftGroups, unless_replaced, until_replaced};
+use covey_raft::{Channels, MAX_MESSAGE, Purpose, RaftGroups, unless_replaced};
 use covey_types::{GroupId, NodeId, ShardId};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 
 use crate::channel::outgoing;
 use crate::frame;
 use crate::lease::{Grant, Renewal, Report, Request};
-use crate::membership::{has_replica, voters_of};
-use crate::shard::{FromShard, Inbound, LeaderEnd, Link, LinkId, LinkSender, ShardDialer};
+use crate::shard::{FromShard, Inbound, LeaderEnd, LinkId};
 use crate::state::MetaReplica;
 use crate::transient::{PeerDialer, Stream};
 
@@ -138,21 +138,6 @@ impl Network {
         matches!(tokio::time::timeout(timeout, unless_replaced(leadership, leader, asked)).await, Ok(Some(Some(()))))
     }
 
-    /// Returns the node to ask for the shard's leader. Without a replica of the shard, this node cannot know who leads it and
-    /// asks one member after the other, the shard's voters first; a node that does not lead closes the link at once.
-    fn leader_candidate(&self, shard: ShardId, attempt: usize) -> Option<NodeId> {
-        let (group, roster) = (GroupId::shard(shard), self.meta.roster(&self.raft));
-        if has_replica(&self.raft, self.node, group, &roster) {
-            return self.raft.leadership(group).borrow().leader;
-        }
-        let (voters, _) = voters_of(group, &roster);
-        // While the voters change, another member may still lead.
-        let (first, last): (Vec<_>, Vec<_>) =
-            roster.nodes().filter(|node| *node != self.node).partition(|node| voters.contains_key(node));
-        let candidates = [first, last].concat();
-        candidates.get(attempt.checked_rem(candidates.len())?).copied()
-    }
-
     fn next_link(&self) -> LinkId {
         self.links.fetch_add(1, Ordering::Relaxed)
     }
@@ -166,41 +151,6 @@ impl Network {
     ) -> Option<LeaderEnd> {
         let leader = self.leaders.get(shard.index())?.clone();
         LeaderEnd::open(self.next_link(), leader, replies)
-    }
-
-    fn local_link(&self, shard: ShardId) -> Option<Link> {
-        let (replies, from) = mpsc::unbounded_channel();
-        let end = self.link_to_leader(shard, replies)?;
-        Some(Link { to: LinkSender::Local(Arc::new(end)), from: UnboundedReceiverStream::new(from).boxed() })
-    }
-
-    async fn remote_link(&self, leader: NodeId) -> Option<Link> {
-        let mut peer = self.peer(leader).await?;
-        let (to, frames) = mpsc::unbounded_channel();
-        let frames = outgoing(frames).map(|(frame, _charge)| frame::encode(&frame));
-        let answers = peer.shard(frames).await.ok()?.into_inner();
-        let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::receive(answer).ok());
-        Some(Link { to: LinkSender::Remote(to), from: from.boxed() })
-    }
-}
-
-impl ShardDialer for Network {
-    fn dial(&self, shard: ShardId, attempt: usize) -> BoxFuture<'_, Option<Link>> {
-        Box::pin(async move {
-            let mut leadership = self.raft.leadership(GroupId::shard(shard));
-            let term = leadership.borrow_and_update().term;
-            let leader = self.leader_candidate(shard, attempt)?;
-            if leader == self.node {
-                return self.local_link(shard);
-            }
-            let Link { to, from } = tokio::select! {
-                link = self.remote_link(leader) => link?,
-                // Connecting to a node that is gone takes a second, and its groups have another leader long before.
-                Ok(()) = leadership.changed() => return None,
-            };
-            // The connection to a node that has fallen silent lasts for seconds.
-            Some(Link { to, from: from.take_until(until_replaced(leadership, leader, term)).boxed() })
-        })
     }
 }
 
