@@ -11,6 +11,8 @@ use super::{Observed, Phase};
 
 /// Number of the meta group in a report.
 const META: u32 = 0;
+/// Number of the group of shard 0 in a report.
+const FIRST_SHARD: u32 = 2;
 
 /// Returns whether a majority is in contact, as the status shows it.
 pub(super) fn quorum(observed: &Observed<'_>) -> Quorum {
@@ -52,24 +54,47 @@ pub(super) fn is_out_of_reach(nodes: &[Node]) -> bool {
     !has_majority(nodes) && nodes.iter().any(Node::is_unreachable)
 }
 
-/// Returns a warning if the loss of one node or machine would end the majority of a cluster that has several nodes.
+/// Returns a warning if the loss of one node or machine would end the majority of a cluster that has several nodes, or that of a shard.
 pub(super) fn at_risk(nodes: &[Node]) -> Option<String> {
     let members = nodes::members(nodes);
     let all = members.len();
     if all == 2 {
         return Some("only 2 nodes are members, and the loss of the one that votes stops the cluster".to_owned());
     }
-    let mut machines: BTreeMap<&str, usize> = BTreeMap::new();
-    for machine in members.iter().filter_map(|node| node.pod.as_ref()?.machine.as_deref()) {
-        *machines.entry(machine).or_default() += 1;
+    let mut machines: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
+    for node in &members {
+        if let Some(machine) = node.pod.as_ref().and_then(|pod| pod.machine.as_deref()) {
+            machines.entry(machine).or_default().push(node);
+        }
     }
-    let (machine, count) = machines.into_iter().max_by_key(|(_, count)| *count)?;
-    (all > 1 && count * 2 >= all).then(|| {
-        format!(
+    let (machine, count) =
+        machines.iter().map(|(machine, here)| (machine, here.len())).max_by_key(|(_, count)| *count)?;
+    if all > 1 && count * 2 >= all {
+        return Some(format!(
             "{count} of {all} nodes run on machine {machine}, and its loss stops the cluster: add machines, or set \
              placement.spread to Required"
-        )
-    })
+        ));
+    }
+    let stopped = machines.iter().map(|(machine, here)| (machine, shards_stopped_without(here, &members)));
+    let (machine, shards) = stopped.filter(|(_, shards)| *shards > 0).max_by_key(|(_, shards)| *shards)?;
+    Some(format!(
+        "machine {machine} has the majority of the replicas of {shards} shards, and its loss stops those: run each node on a \
+         machine of its own"
+    ))
+}
+
+/// Returns the number of shards of which the nodes `here` report several replicas, and at least half of all.
+fn shards_stopped_without(here: &[&Node], members: &[&Node]) -> usize {
+    let replicas = |nodes: &[&Node]| {
+        let mut counts = BTreeMap::<u32, usize>::new();
+        let groups = nodes.iter().filter_map(|node| node.report.as_ref()).flat_map(|report| &report.groups);
+        for replica in groups.filter(|replica| replica.group >= FIRST_SHARD) {
+            *counts.entry(replica.group).or_default() += 1;
+        }
+        counts
+    };
+    let all = replicas(members);
+    replicas(here).iter().filter(|(shard, count)| **count > 1 && all.get(shard) <= Some(&(**count * 2))).count()
 }
 
 /// Returns the message for a formed cluster without a majority.

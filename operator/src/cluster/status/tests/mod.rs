@@ -2,6 +2,7 @@
 
 mod availability;
 mod conditions;
+mod machines;
 mod rollouts;
 
 use covey_contract::access::{Document, FORMAT};
@@ -266,26 +267,6 @@ fn a_node_that_is_gone_degrades_and_is_named() {
     assert!(status.conditions[0].message.contains("mosaic-2 has no pod"), "{}", status.conditions[0].message);
     assert_eq!((status.ready.as_str(), status.nodes[2].state.as_str()), ("2/3", "Missing"));
     assert_eq!(status.quorum.unwrap().state, "Degraded");
-}
-
-#[test]
-fn a_majority_that_one_loss_would_end_is_healthy_with_a_warning() {
-    let message = |nodes: &[Node]| {
-        let status = Case { nodes: nodes.to_vec(), ..Case::default() }.status();
-        let quorum =
-            status.conditions.into_iter().find(|condition| condition.type_ == condition::QUORUM_HEALTHY).unwrap();
-        assert_eq!(quorum.status, "True");
-        quorum.message
-    };
-    let mut nodes = nodes();
-    for (node, machine) in nodes.iter_mut().zip(["a", "b", "c"]) {
-        node.pod.as_mut().unwrap().machine = Some(machine.into());
-    }
-    assert!(message(&nodes).ends_with("every group has a leader"));
-    nodes[2].pod.as_mut().unwrap().machine = Some("b".into());
-    assert!(message(&nodes).contains("2 of 3 nodes run on machine b, and its loss stops the cluster"));
-    nodes[0].report.as_mut().unwrap().members = (0..2).map(|ordinal| Member { ordinal, ..Member::default() }).collect();
-    assert!(message(&nodes).contains("only 2 nodes are members"));
 }
 
 #[test]
