@@ -5,7 +5,8 @@ use covey_mqtt::session::{ConnectRequest, Connected, Ended, Published, Session};
 use covey_node::NodeSession;
 use futures::future::join_all;
 
-use crate::one_shard::{publish, single_node, subscribe, take};
+use crate::bounds::clients_of;
+use crate::one_shard::{publish, single_node, single_node_with, subscribe, take};
 use crate::test_cluster::{TestCluster, filter, message, request, within};
 
 /// Large messages of a test. They fit into the window of a shard.
@@ -27,13 +28,13 @@ fn upload(session: &NodeSession) -> impl Future<Output = Vec<Published>> {
     join_all((0..BURST).map(|number| session.publish(large(number), None)))
 }
 
-/// Takes the large messages, which must be in order, and returns the position of a small one among them.
-async fn position_of(small: &str, watcher: &mut Connected<NodeSession>) -> usize {
+/// Takes the large messages, which must be in order, and returns the position of another one among them.
+async fn position_of(other: &str, watcher: &mut Connected<NodeSession>) -> usize {
     let mut payloads = Vec::new();
     for _ in 0..=BURST {
         payloads.push(take(watcher).await.trim_end().to_owned());
     }
-    let position = payloads.iter().position(|payload| payload == small).unwrap();
+    let position = payloads.iter().position(|payload| payload == other).unwrap();
     payloads.remove(position);
     assert_eq!(payloads, (0..BURST).map(|number| number.to_string()).collect::<Vec<_>>());
     position
@@ -48,6 +49,21 @@ async fn a_small_message_passes_the_large_ones_of_other_clients_but_not_those_of
         assert_eq!(position_of("job", &mut watcher).await, position);
         assert_eq!(within("PUBACKs", answers).await, [Published::Accepted; BURST]);
     }
+}
+
+/// The parts of two shards might never have room at the same time.
+#[tokio::test]
+async fn a_large_message_for_several_shards_waits_only_for_the_first() {
+    let cluster = single_node_with(|config| config.cluster.shards = 8).await;
+    let [first, second] = [0, 1].map(|shard| clients_of(shard, "watcher").next().unwrap());
+    let admit = |client: &str| cluster.admit(0, request(client, 600));
+    let (first, mut second) = (admit(&first).await, admit(&second).await);
+    subscribe(&first.session, filter("both")).await;
+    subscribe(&second.session, filter("#")).await;
+    let publisher = admit("publisher").await;
+    let _answers = upload(&publisher.session);
+    publish(&first.session, message("both", &format!("both{}", " ".repeat(256 << 10)))).await;
+    assert_eq!(position_of("both", &mut second).await, PART);
 }
 
 #[tokio::test]

@@ -42,11 +42,17 @@ fn encoded(packet: &Packet) -> BytesMut {
     bytes
 }
 
-/// Returns a client whose stream buffers little, and to which a large message is on its way.
-async fn behind(bench: &Bench) -> Client {
+/// Returns a connected client whose stream buffers little.
+async fn narrow(bench: &Bench) -> Client {
     let mut client = Client::new(bench.stream(1024), V5);
     client.send(Packet::Connect(Box::new(connect(V5)))).await;
     client.connack().await;
+    client
+}
+
+/// Returns such a client to which a large message is on its way.
+async fn behind(bench: &Bench) -> Client {
+    let client = narrow(bench).await;
     bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, LARGE))).await;
     client
 }
@@ -262,9 +268,7 @@ async fn a_congested_node_gives_a_waiting_request_no_room_but_reads_one_that_has
     let (head, rest) = request.split_at(LARGE / 2);
     for has_room in [false, true] {
         let bench = bench();
-        let mut client = Client::new(bench.stream(1024), V5);
-        client.send(Packet::Connect(Box::new(connect(V5)))).await;
-        client.connack().await;
+        let mut client = narrow(&bench).await;
         bench.fake.set(|state| state.hold = true);
         client.send_all((1..=4).map(|packet| unsubscribe(packet, &["a"]))).await;
         // Without room the node reads enough of the packet to ask for it.
