@@ -1,12 +1,12 @@
 //! Map from filters to values, queried with a name: a trie over levels. An edge holds several levels if no other
 //! filter branches off between them.
 //!
-//! One filter adds at most two nodes, even with 65,535 levels, so memory is bounded by what clients send. Nodes are in
-//! a vector and refer to each other by index, so walking, pruning and dropping are loops. Invariant: a node other than
-//! the root has a value or at least two children.
+//! One filter adds at most two nodes, even with 65,535 levels, so memory is bounded by what clients send. The tree can be thousands of
+//! nodes deep, so walking and dropping are loops. Invariant: a node other than the root has a value or at least two children.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use hashbrown::HashTable;
@@ -15,7 +15,6 @@ use smallvec::SmallVec;
 use super::{Filter, Name, Patterns, split_level, strip_level};
 use crate::capacity::is_sparse;
 
-const ROOT: usize = 0;
 /// Bytes of a level whose comparison counts as one more step of a match.
 const BYTES_PER_STEP: usize = 256;
 /// Levels of a name up to which a match allocates nothing.
@@ -25,12 +24,9 @@ const COMPARED_CHILDREN: usize = 3;
 const COMPARED_BYTES: usize = 64;
 
 /// Map from filters to small maps of values. The order of visits depends only on the contents.
-#[derive(Debug, Clone)]
 pub struct Tree<K, V> {
-    /// Nodes by index; the root is the first.
-    nodes: Vec<Node<K, V>>,
-    /// Indexes of unused nodes.
-    free: Vec<usize>,
+    /// Its label is unused.
+    root: Node<K, V>,
     /// Number of values.
     len: usize,
     /// Patterns of the filters of the values.
@@ -39,17 +35,14 @@ pub struct Tree<K, V> {
     hasher: RandomState,
 }
 
-/// A node of the trie.
-#[derive(Debug, Clone)]
+/// A node of the trie. Each has an allocation of its own: a vector of all would be copied as it grows and shrinks, in one entry.
 struct Node<K, V> {
-    /// Index of the parent; the root is its own parent.
-    parent: usize,
-    /// Levels between the parent and this node, `+` included; unused in the root.
+    /// Levels between the parent and this node, `+` included.
     label: Box<[u8]>,
     /// Children, by the first level of their label.
-    literal: HashTable<Child>,
+    literal: HashTable<Child<K, V>>,
     /// Child whose label begins with `+`.
-    plus: Option<usize>,
+    plus: Option<Box<Self>>,
     /// Values of the filter that ends at this node.
     exact: BTreeMap<K, V>,
     /// Values of the filter that continues with `#`.
@@ -57,15 +50,13 @@ struct Node<K, V> {
 }
 
 /// A child whose label does not begin with `+`.
-#[derive(Debug, Clone, Copy)]
-struct Child {
+struct Child<K, V> {
     /// Hash of the first level of its label.
     hash: u64,
-    /// Index of its node.
-    node: usize,
+    node: Box<Node<K, V>>,
 }
 
-/// A level of a name or a filter, which is hashed when a lookup first needs that.
+/// A level of a name, which is hashed when a lookup first needs that.
 struct Level<'a> {
     text: &'a [u8],
     hash: OnceCell<u64>,
@@ -77,10 +68,43 @@ impl<'a> Level<'a> {
     }
 }
 
+fn hash(hasher: &RandomState, level: &[u8]) -> u64 {
+    // `hash_one` would also hash the length, which takes as long as a short level.
+    let mut hasher = hasher.build_hasher();
+    hasher.write(level);
+    hasher.finish()
+}
+
+/// The place of a child in its parent: the first level of its label.
+#[derive(Clone, Copy)]
+enum Branch<'a> {
+    Plus,
+    Literal { level: &'a [u8], hash: u64 },
+}
+
+impl<'a> Branch<'a> {
+    /// Returns the branch towards a path of a filter.
+    fn of(hasher: &RandomState, path: &'a [u8]) -> Self {
+        match split_level(path).0 {
+            b"+" => Self::Plus,
+            level => Self::Literal { level, hash: hash(hasher, level) },
+        }
+    }
+}
+
+impl<K, V> Child<K, V> {
+    fn begins_with(&self, level: &[u8]) -> bool {
+        strip_level(&self.node.label, level).is_some()
+    }
+
+    fn is_at(&self, level: &[u8], hash: u64) -> bool {
+        self.hash == hash && self.begins_with(level)
+    }
+}
+
 impl<K, V> Node<K, V> {
-    fn new(parent: usize, label: &[u8]) -> Self {
+    fn new(label: &[u8]) -> Self {
         Self {
-            parent,
             label: label.into(),
             literal: HashTable::new(),
             plus: None,
@@ -89,23 +113,114 @@ impl<K, V> Node<K, V> {
         }
     }
 
-    fn only_child(&self) -> Option<usize> {
-        match (self.literal.len(), self.plus) {
-            (0, child) => child,
-            (1, None) => self.literal.iter().next().map(|child| child.node),
-            _ => None,
+    fn values_mut(&mut self, below: bool) -> &mut BTreeMap<K, V> {
+        if below { &mut self.below } else { &mut self.exact }
+    }
+
+    fn has_values(&self) -> bool {
+        !self.exact.is_empty() || !self.below.is_empty()
+    }
+
+    fn child_count(&self) -> usize {
+        self.literal.len() + usize::from(self.plus.is_some())
+    }
+
+    fn child(&self, branch: Branch<'_>) -> Option<&Self> {
+        match branch {
+            Branch::Plus => self.plus.as_deref(),
+            Branch::Literal { level, hash } => Some(&self.literal.find(hash, |child| child.is_at(level, hash))?.node),
         }
     }
 
-    fn is_leaf(&self) -> bool {
-        self.literal.is_empty() && self.plus.is_none()
+    fn child_mut(&mut self, branch: Branch<'_>) -> Option<&mut Self> {
+        match branch {
+            Branch::Plus => self.plus.as_deref_mut(),
+            Branch::Literal { level, hash } => {
+                Some(&mut self.literal.find_mut(hash, |child| child.is_at(level, hash))?.node)
+            }
+        }
+    }
+
+    /// Returns the child whose label begins with this level of a name.
+    fn literal_child(&self, hasher: &RandomState, level: &Level<'_>) -> Option<&Self> {
+        if self.literal.is_empty() {
+            None
+        } else if self.literal.len() <= COMPARED_CHILDREN && level.text.len() <= COMPARED_BYTES {
+            Some(&self.literal.iter().find(|child| child.begins_with(level.text))?.node)
+        } else {
+            let hash = *level.hash.get_or_init(|| hash(hasher, level.text));
+            self.child(Branch::Literal { level: level.text, hash })
+        }
+    }
+
+    /// Returns the child on a branch, which is made first if there is none.
+    fn child_or_insert(&mut self, branch: Branch<'_>, make: impl FnOnce() -> Self) -> &mut Self {
+        match branch {
+            Branch::Plus => self.plus.get_or_insert_with(|| Box::new(make())),
+            Branch::Literal { level, hash } => {
+                let entry = self.literal.entry(hash, |child| child.is_at(level, hash), |child| child.hash);
+                &mut entry.or_insert_with(|| Child { hash, node: Box::new(make()) }).into_mut().node
+            }
+        }
+    }
+
+    fn remove_child(&mut self, branch: Branch<'_>) {
+        let Branch::Literal { level, hash } = branch else {
+            self.plus = None;
+            return;
+        };
+        if let Ok(entry) = self.literal.find_entry(hash, |child| child.is_at(level, hash)) {
+            entry.remove();
+        }
+        if is_sparse(self.literal.len(), self.literal.capacity()) {
+            self.literal.shrink_to(2 * self.literal.len(), |child| child.hash);
+        }
+    }
+
+    fn take_children(&mut self) -> impl Iterator<Item = Box<Self>> + use<K, V> {
+        std::mem::take(&mut self.literal).into_iter().map(|child| child.node).chain(self.plus.take())
+    }
+
+    /// Keeps the first `common` bytes of the label, and moves everything else into a child.
+    fn split(&mut self, hasher: &RandomState, common: usize) {
+        let label = std::mem::take(&mut self.label);
+        let (head, tail) = label.split_at(common);
+        let tail = tail.get(1..).unwrap_or_default();
+        let mut child = std::mem::replace(self, Self::new(head));
+        child.label = tail.into();
+        self.child_or_insert(Branch::of(hasher, tail), || child);
+    }
+
+    /// Undoes a split if the node has no values and one child. It must not be the root.
+    fn join_only_child(&mut self) {
+        if !self.has_values()
+            && self.child_count() == 1
+            && let Some(mut child) = self.take_children().next()
+        {
+            child.label = [&*self.label, &*child.label].join(&b'/').into();
+            *self = *child;
+        }
     }
 }
 
 impl<K, V> Default for Tree<K, V> {
     fn default() -> Self {
-        let (free, patterns, hasher) = Default::default();
-        Self { nodes: vec![Node::new(ROOT, b"")], free, len: 0, patterns, hasher }
+        Self { root: Node::new(b""), len: 0, patterns: Patterns::default(), hasher: RandomState::new() }
+    }
+}
+
+impl<K, V> Drop for Tree<K, V> {
+    fn drop(&mut self) {
+        let mut open: Vec<_> = self.root.take_children().collect();
+        while let Some(mut node) = open.pop() {
+            open.extend(node.take_children());
+        }
+    }
+}
+
+impl<K, V> fmt::Debug for Tree<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tree").field("len", &self.len).finish_non_exhaustive()
     }
 }
 
@@ -132,21 +247,17 @@ impl<K: Ord, V> Tree<K, V> {
 
     /// Sets the value of `key` under `filter` and returns the previous one.
     pub fn insert(&mut self, filter: &Filter, key: K, value: V) -> Option<V> {
-        let (path, below) = split_wildcard(filter);
-        let mut at = ROOT;
-        let mut rest = path;
+        let (mut rest, below) = split_wildcard(filter);
+        let mut node = &mut self.root;
         while let Some(path) = rest {
-            let Some(child) = self.child_towards(at, path) else {
-                at = self.add(at, path);
-                break;
-            };
-            let (common, label_goes_on, path_rest) = split_common(&self.node(child).label, path);
-            at = if label_goes_on { self.split(child, common) } else { child };
+            node = node.child_or_insert(Branch::of(&self.hasher, path), || Node::new(path));
+            let (common, label_goes_on, path_rest) = split_common(&node.label, path);
+            if label_goes_on {
+                node.split(&self.hasher, common);
+            }
             rest = path_rest;
         }
-        let node = self.node_mut(at);
-        let values = if below { &mut node.below } else { &mut node.exact };
-        let former = values.insert(key, value);
+        let former = node.values_mut(below).insert(key, value);
         if former.is_none() {
             self.len += 1;
             self.patterns.add(filter);
@@ -156,23 +267,44 @@ impl<K: Ord, V> Tree<K, V> {
 
     /// Removes the value of `key` under `filter` and returns it.
     pub fn remove(&mut self, filter: &Filter, key: &K) -> Option<V> {
-        let (at, below) = self.find(filter)?;
-        let node = self.node_mut(at);
-        let values = if below { &mut node.below } else { &mut node.exact };
-        let value = values.remove(key)?;
+        let value = match split_wildcard(filter) {
+            (Some(path), below) => self.remove_below_root(path, below, key)?,
+            (None, below) => self.root.values_mut(below).remove(key)?,
+        };
         self.len -= 1;
         self.patterns.remove(filter);
-        self.prune(at);
-        if is_sparse(self.nodes.len() - self.free.len(), self.nodes.len()) {
-            self.compact();
+        Some(value)
+    }
+
+    /// Removes a value, and restores the invariant for its node and that node's parent.
+    fn remove_below_root(&mut self, mut path: &[u8], below: bool, key: &K) -> Option<V> {
+        let (mut parent, mut is_root) = (&mut self.root, true);
+        let mut branch = Branch::of(&self.hasher, path);
+        while let Some(rest) = strip_label(&parent.child(branch)?.label, path)? {
+            (parent, is_root) = (parent.child_mut(branch)?, false);
+            (path, branch) = (rest, Branch::of(&self.hasher, rest));
+        }
+        let node = parent.child_mut(branch)?;
+        let value = node.values_mut(below).remove(key)?;
+        if node.has_values() || node.child_count() > 0 {
+            node.join_only_child();
+        } else {
+            parent.remove_child(branch);
+            if !is_root {
+                parent.join_only_child();
+            }
         }
         Some(value)
     }
 
     /// Returns the values of exactly this filter; `None` if there are none.
     pub fn values(&self, filter: &Filter) -> Option<&BTreeMap<K, V>> {
-        let (at, below) = self.find(filter)?;
-        let node = self.node(at);
+        let (mut rest, below) = split_wildcard(filter);
+        let mut node = &self.root;
+        while let Some(path) = rest {
+            node = node.child(Branch::of(&self.hasher, path))?;
+            rest = strip_label(&node.label, path)?;
+        }
         let values = if below { &node.below } else { &node.exact };
         (!values.is_empty()).then_some(values)
     }
@@ -195,11 +327,10 @@ impl<K: Ord, V> Tree<K, V> {
         levels.extend(name.levels().map(Level::new));
         // Each node is reached by one path of levels, so it is visited at most once.
         let (mut open, mut steps) = (SmallVec::<[_; INLINE_LEVELS]>::new(), 0);
-        open.push((ROOT, levels.as_slice()));
-        while let Some((at, rest)) = open.pop() {
-            let node = self.node(at);
+        open.push((&self.root, levels.as_slice()));
+        while let Some((node, rest)) = open.pop() {
             // Filters that begin with a wildcard are children of the root [MQTT-4.7.2-1].
-            let wildcards = at != ROOT || !name.is_reserved();
+            let wildcards = !std::ptr::eq(node, &raw const self.root) || !name.is_reserved();
             if wildcards {
                 visit_all(&node.below);
             }
@@ -207,175 +338,14 @@ impl<K: Ord, V> Tree<K, V> {
                 visit_all(&node.exact);
                 continue;
             };
-            for child in self.literal_child(at, level).into_iter().chain(node.plus.filter(|_| wildcards)) {
-                if let Some(rest) = follow(&self.node(child).label, rest, &mut steps) {
+            let plus = node.plus.as_deref().filter(|_| wildcards);
+            for child in node.literal_child(&self.hasher, level).into_iter().chain(plus) {
+                if let Some(rest) = follow(&child.label, rest, &mut steps) {
                     open.push((child, rest));
                 }
             }
         }
         steps
-    }
-
-    fn find(&self, filter: &Filter) -> Option<(usize, bool)> {
-        let (path, below) = split_wildcard(filter);
-        let mut at = ROOT;
-        let mut rest = path;
-        while let Some(path) = rest {
-            at = self.child_towards(at, path)?;
-            let (_, label_goes_on, path_rest) = split_common(&self.node(at).label, path);
-            if label_goes_on {
-                return None;
-            }
-            rest = path_rest;
-        }
-        Some((at, below))
-    }
-
-    /// Returns the child whose label begins with the first level of the path of a filter.
-    fn child_towards(&self, at: usize, path: &[u8]) -> Option<usize> {
-        match split_level(path).0 {
-            b"+" => self.node(at).plus,
-            level => self.literal_child(at, &Level::new(level)),
-        }
-    }
-
-    /// Returns the child whose label begins with this level, which is not `+`.
-    fn literal_child(&self, at: usize, level: &Level<'_>) -> Option<usize> {
-        let children = Some(&self.node(at).literal).filter(|children| !children.is_empty())?;
-        let is_it = |child: &Child| strip_level(&self.node(child.node).label, level.text).is_some();
-        let found = if children.len() <= COMPARED_CHILDREN && level.text.len() <= COMPARED_BYTES {
-            children.iter().find(|child| is_it(child))
-        } else {
-            let hash = *level.hash.get_or_init(|| self.hash(level.text));
-            children.find(hash, |child| child.hash == hash && is_it(child))
-        };
-        found.map(|child| child.node)
-    }
-
-    fn hash(&self, level: &[u8]) -> u64 {
-        // `hash_one` would also hash the length, which takes as long as a short level.
-        let mut hasher = self.hasher.build_hasher();
-        hasher.write(level);
-        hasher.finish()
-    }
-
-    /// Returns the hash by which the parent of a node finds it; `None` if its label begins with `+`.
-    fn hash_of(&self, node: usize) -> Option<u64> {
-        let (level, _) = split_level(&self.node(node).label);
-        (level != b"+").then(|| self.hash(level))
-    }
-
-    /// Enters a node among the children of its parent, none of which begins with the same level.
-    fn attach(&mut self, node: usize) {
-        let hash = self.hash_of(node);
-        let parent = self.node_mut(self.node(node).parent);
-        match hash {
-            Some(hash) => drop(parent.literal.insert_unique(hash, Child { hash, node }, |child| child.hash)),
-            None => parent.plus = Some(node),
-        }
-    }
-
-    /// Removes a node from the children of its parent.
-    fn detach(&mut self, node: usize) {
-        let hash = self.hash_of(node);
-        let Node { literal, plus, .. } = self.node_mut(self.node(node).parent);
-        let Some(hash) = hash else {
-            *plus = None;
-            return;
-        };
-        if let Ok(entry) = literal.find_entry(hash, |child| child.node == node) {
-            entry.remove();
-        }
-        if is_sparse(literal.len(), literal.capacity()) {
-            literal.shrink_to(2 * literal.len(), |child| child.hash);
-        }
-    }
-
-    fn add(&mut self, parent: usize, label: &[u8]) -> usize {
-        let node = Node::new(parent, label);
-        let id = if let Some(id) = self.free.pop() {
-            *self.node_mut(id) = node;
-            id
-        } else {
-            self.nodes.push(node);
-            self.nodes.len() - 1
-        };
-        self.attach(id);
-        id
-    }
-
-    /// Inserts a node between `child` and its parent; its label is the first `common` bytes of the child's label.
-    fn split(&mut self, child: usize, common: usize) -> usize {
-        let node = self.node(child);
-        let parent = node.parent;
-        let (head, tail) = node.label.split_at(common);
-        let (head, tail): (Box<[u8]>, Box<[u8]>) = (head.into(), tail.get(1..).unwrap_or_default().into());
-        self.detach(child);
-        let middle = self.add(parent, &head);
-        self.reattach(child, middle, tail);
-        middle
-    }
-
-    /// Gives a node another parent and label. Its former parent has detached it, or is released next.
-    fn reattach(&mut self, id: usize, parent: usize, label: Box<[u8]>) {
-        let node = self.node_mut(id);
-        (node.parent, node.label) = (parent, label);
-        self.attach(id);
-    }
-
-    /// Restores the invariant for a node that lost a value, and for its ancestors.
-    fn prune(&mut self, mut at: usize) {
-        while at != ROOT && self.node(at).exact.is_empty() && self.node(at).below.is_empty() {
-            let node = self.node(at);
-            let parent = node.parent;
-            if node.is_leaf() {
-                self.detach(at);
-                self.release(at);
-                at = parent;
-            } else if let Some(child) = node.only_child() {
-                let label = [&*node.label, &*self.node(child).label].join(&b'/').into();
-                self.detach(at);
-                self.reattach(child, parent, label);
-                self.release(at);
-                return;
-            } else {
-                return;
-            }
-        }
-    }
-
-    fn release(&mut self, id: usize) {
-        *self.node_mut(id) = Node::new(ROOT, b"");
-        self.free.push(id);
-    }
-
-    /// Moves the nodes that are in use into a vector of their size, and numbers them again, breadth first.
-    fn compact(&mut self) {
-        let used = self.nodes.len() - std::mem::take(&mut self.free).len();
-        let mut nodes = Vec::with_capacity(used);
-        // Former index and new parent of each node, in the new order.
-        let mut order = Vec::with_capacity(used);
-        order.push((ROOT, ROOT));
-        while let Some(&(former, parent)) = order.get(nodes.len()) {
-            let mut node = std::mem::replace(self.node_mut(former), Node::new(ROOT, b""));
-            node.parent = parent;
-            for child in node.literal.iter_mut().map(|child| &mut child.node).chain(&mut node.plus) {
-                order.push((*child, nodes.len()));
-                *child = order.len() - 1;
-            }
-            nodes.push(node);
-        }
-        self.nodes = nodes;
-    }
-
-    #[expect(clippy::indexing_slicing, reason = "indexes are made by add and forgotten by release")]
-    fn node(&self, id: usize) -> &Node<K, V> {
-        &self.nodes[id]
-    }
-
-    #[expect(clippy::indexing_slicing, reason = "indexes are made by add and forgotten by release")]
-    fn node_mut(&mut self, id: usize) -> &mut Node<K, V> {
-        &mut self.nodes[id]
     }
 }
 
@@ -403,6 +373,13 @@ fn split_common<'a>(label: &[u8], path: &'a [u8]) -> (usize, bool, Option<&'a [u
     }
     let common = label_rest.map_or(label.len(), |rest| label.len().saturating_sub(rest.len() + 1));
     (common, label_rest.is_some(), path_rest)
+}
+
+/// Returns the levels of `path` behind `label`, if there are any; `None` if the path does not begin with all levels of the label.
+#[expect(clippy::option_option, reason = "the inner one is that of every rest of a path")]
+fn strip_label<'a>(label: &[u8], path: &'a [u8]) -> Option<Option<&'a [u8]>> {
+    let (_, label_goes_on, rest) = split_common(label, path);
+    (!label_goes_on).then_some(rest)
 }
 
 /// Matches the levels of a label with the first levels of a name, and returns the others; `None` if they differ. Adds the

@@ -1,7 +1,5 @@
 //! The tree agrees with a list of filters, and hostile filters make it neither large nor slow.
 
-use std::collections::BTreeSet;
-
 use proptest::prelude::*;
 
 use super::super::any::{any_filter, any_name, fastest};
@@ -14,21 +12,19 @@ fn matched(tree: &Tree<u8, u32>, name: &Name) -> Vec<(u8, u32)> {
     all
 }
 
-fn check_invariant(tree: &Tree<u8, u32>) {
-    let mut seen = BTreeSet::from([ROOT]);
-    let mut open = vec![ROOT];
-    while let Some(at) = open.pop() {
-        let node = tree.node(at);
-        let children: Vec<_> = node.literal.iter().map(|child| child.node).chain(node.plus).collect();
-        let used = !node.exact.is_empty() || !node.below.is_empty() || children.len() > 1;
-        assert!(at == ROOT || used, "node without use: {node:?}");
-        for child in children {
-            assert_eq!(tree.node(child).parent, at);
-            assert!(seen.insert(child));
+/// Returns the number of nodes besides the root.
+fn check_invariant(tree: &Tree<u8, u32>) -> usize {
+    let (mut open, mut count) = (vec![&tree.root], 0);
+    while let Some(node) = open.pop() {
+        for child in node.literal.iter().map(|child| &child.node).chain(&node.plus) {
+            assert!(child.has_values() || child.child_count() > 1, "node without use: {:?}", child.label);
+            let found = node.child(Branch::of(&tree.hasher, &child.label));
+            assert!(found.is_some_and(|found| std::ptr::eq(found, &raw const **child)), "{:?}", child.label);
             open.push(child);
+            count += 1;
         }
     }
-    assert_eq!(seen.len() + tree.free.len(), tree.nodes.len(), "a node leaked");
+    count
 }
 
 #[derive(Debug, Clone)]
@@ -58,10 +54,6 @@ proptest! {
                     prop_assert_eq!(tree.remove(&filter, &key), list.remove(&(filter, key)));
                 }
             }
-            // These trees are too small to be compacted by a removal.
-            if tree.free.len() > 2 {
-                tree.compact();
-            }
             prop_assert_eq!(tree.len(), list.len());
             check_invariant(&tree);
         }
@@ -81,7 +73,7 @@ proptest! {
             prop_assert!(tree.remove(&filter, &key).is_some());
         }
         prop_assert!(tree.is_empty());
-        prop_assert_eq!(tree.free.len() + 1, tree.nodes.len());
+        prop_assert_eq!(check_invariant(&tree), 0);
     }
 }
 
@@ -96,9 +88,8 @@ fn removed_filters_leave_no_memory_behind() {
     for number in removed {
         assert_eq!(tree.remove(&filter(number), &0), Some(number));
     }
-    let capacities = [tree.nodes.capacity(), tree.free.capacity(), tree.node(ROOT).literal.capacity()];
-    assert!(capacities.iter().all(|capacity| *capacity <= 256), "{capacities:?}");
-    check_invariant(&tree);
+    assert!(tree.root.literal.capacity() <= 256, "{}", tree.root.literal.capacity());
+    assert_eq!(check_invariant(&tree), kept.len());
     for number in kept {
         assert_eq!(matched(&tree, &format!("{number}/a/x").parse().unwrap()), [(0, number)]);
     }
@@ -158,8 +149,17 @@ fn the_deepest_filters_cost_two_nodes_each() {
         let filter = format!("{}x{cut}", "+/".repeat(32_760 - 50 * cut));
         tree.insert(&filter.parse().unwrap(), 0, 0);
     }
-    assert!(tree.nodes.len() <= 1001, "{} nodes", tree.nodes.len());
-    check_invariant(&tree);
+    assert!(check_invariant(&tree) <= 1000);
     tree.insert(&deep.parse().unwrap(), 1, 7);
     assert_eq!(matched(&tree, &"/".repeat(32_767).parse().unwrap()), [(1, 7)]);
+}
+
+#[test]
+fn a_deep_tree_is_dropped_on_a_small_stack() {
+    let mut tree = Tree::new();
+    for depth in (0..2000).rev() {
+        tree.insert(&("a/".repeat(depth) + "a").parse().unwrap(), 0, 0);
+    }
+    assert_eq!(check_invariant(&tree), 2000);
+    std::thread::Builder::new().stack_size(32 << 10).spawn(move || drop(tree)).unwrap().join().unwrap();
 }
