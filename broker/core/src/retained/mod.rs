@@ -191,13 +191,15 @@ impl RetainedState {
             self.remove(&name, rows);
             return Outcome::Stored;
         }
-        let former = self.messages.get(&name).map_or(0, size);
+        let former = self.messages.get(&name).map(size);
         let message = Message { index, qos: write.qos, arrived: self.time, expiry: write.expiry, body: write.body };
-        let total = self.bytes - former + size(&message);
+        let total = self.bytes - former.unwrap_or(0) + size(&message);
         if total > limit {
             return Outcome::Full;
         }
-        self.remove(&name, rows);
+        if former.is_some() {
+            self.remove(&name, rows);
+        }
         rows.put(topic_key(&write.topic), rows::encode(&message));
         self.insert(name, message);
         Outcome::Stored

@@ -36,19 +36,30 @@ impl Key {
         Self { topic, after: false }
     }
 
-    /// Ranks of the bytes behind the first `skipped`. `/` is before every other byte: `a` is followed by `a/b` and only then by `a!`.
-    fn ranks(&self, skipped: usize) -> impl Iterator<Item = u16> {
-        let rank = |byte: &u8| if *byte == b'/' { 0 } else { u16::from(*byte) + 2 };
-        self.topic.iter().skip(skipped).map(rank).chain(self.after.then_some(1))
+    /// Returns the rank of a byte; `None` at the end of a name. `/` is before every other byte: `a` is followed by `a/b` and only then by `a!`.
+    fn rank(&self, index: usize) -> Option<u16> {
+        match self.topic.get(index) {
+            Some(b'/') => Some(0),
+            Some(byte) => Some(u16::from(*byte) + 2),
+            None => (self.after && index == self.topic.len()).then_some(1),
+        }
     }
 }
 
 impl Ord for Key {
     fn cmp(&self, other: &Self) -> Ordering {
-        let chunks = self.topic.chunks_exact(CHUNK_BYTES).zip(other.topic.chunks_exact(CHUNK_BYTES));
-        let common = chunks.take_while(|(mine, theirs)| mine == theirs).count() * CHUNK_BYTES;
-        self.ranks(common).cmp(other.ranks(common))
+        let (mine, theirs) = (&*self.topic, &*other.topic);
+        let common = skip_equal::<CHUNK_BYTES>(mine, theirs, 0);
+        let common = skip_equal::<8>(mine, theirs, common);
+        let common = skip_equal::<1>(mine, theirs, common);
+        self.rank(common).cmp(&other.rank(common))
     }
+}
+
+/// Advances `index` by `N` bytes at a time while those are equal in both names.
+fn skip_equal<const N: usize>(one: &[u8], other: &[u8], index: usize) -> usize {
+    let [one, other] = [one, other].map(|name| name.get(index..).unwrap_or_default().as_chunks::<N>().0);
+    index + N * one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
 impl PartialOrd for Key {
@@ -184,6 +195,10 @@ mod tests {
     use super::super::any::{any_filter, any_name, fastest};
     use super::*;
 
+    fn ranks(key: &Key) -> impl Iterator<Item = u16> {
+        (0..).map_while(|index| key.rank(index))
+    }
+
     #[test]
     fn the_time_to_compare_a_name_grows_with_its_levels_and_no_faster() {
         let time = |levels: usize| {
@@ -198,7 +213,7 @@ mod tests {
     fn names_with_a_long_common_beginning_are_not_compared_byte_by_byte() {
         let [one, other] = ["1", "2"].map(|end| Key::of(("a".repeat(65_000) + end).into()));
         let compared = fastest(|| assert!(one < other));
-        let byte_by_byte = fastest(|| assert!(one.ranks(0).lt(other.ranks(0))));
+        let byte_by_byte = fastest(|| assert!(ranks(&one).lt(ranks(&other))));
         assert!(compared * 4 < byte_by_byte, "{compared:?} against {byte_by_byte:?}");
     }
 
@@ -207,11 +222,11 @@ mod tests {
         fn the_order_does_not_depend_on_the_length_of_the_common_beginning(
             common in 0..3 * CHUNK_BYTES,
             ends in any::<[bool; 2]>(),
-            rests in ["[/a!]{0,3}", "[/a!]{0,3}"],
+            rests in ["[/a!]{0,12}", "[/a!]{0,3}"],
         ) {
             let key = |rest: &str, after| Key { topic: ("a".repeat(common) + rest).into(), after };
             let (one, other) = (key(&rests[0], ends[0]), key(&rests[1], ends[1]));
-            prop_assert_eq!(one.cmp(&other), one.ranks(0).cmp(other.ranks(0)));
+            prop_assert_eq!(one.cmp(&other), ranks(&one).cmp(ranks(&other)));
         }
 
         #[test]
