@@ -27,7 +27,7 @@ pub(super) fn quorum(observed: &Observed<'_>) -> Quorum {
         Phase::AllDisksEmpty => "Lost",
         Phase::Foreign { .. } | Phase::TooFew { .. } => "Unknown",
         Phase::Formed if reports.is_empty() || is_out_of_reach(nodes) => "Unknown",
-        Phase::Formed if !has_majority(nodes) => "Lost",
+        Phase::Formed if !has_majority(nodes) && !has_lease(nodes) => "Lost",
         Phase::Formed if leaderless > 0 || in_touch.len() < nodes.len() => "Degraded",
         Phase::Formed => "Healthy",
     };
@@ -46,6 +46,12 @@ fn has_majority(nodes: &[Node]) -> bool {
     let members = nodes::members(nodes);
     let in_touch = || members.iter().filter(|node| is_in_touch(node));
     in_touch().count() * 2 > members.len() || in_touch().any(|node| nodes::is_only_voter(nodes, node))
+}
+
+/// Returns whether a node is in contact and ready, for which a majority of the voters of meta renews its lease. Of four, six or more
+/// members only three or five vote, so that majority can be half of the members or fewer.
+fn has_lease(nodes: &[Node]) -> bool {
+    nodes.iter().any(|node| is_in_touch(node) && node.report.as_ref().is_some_and(|report| report.ready))
 }
 
 /// Returns whether no majority reports that it is in contact, while some nodes that do not answer are ready according to

@@ -39,6 +39,23 @@ fn nodes_that_still_name_a_leader_which_they_do_not_hear_are_no_majority() {
 }
 
 #[test]
+fn the_quorum_is_not_lost_while_a_minority_of_the_members_has_the_majority_of_the_voters() {
+    for (members, running) in [(4, 2), (7, 3)] {
+        for (is_ready, expected) in [(true, "Degraded"), (false, "Lost")] {
+            let mut nodes: Vec<_> = (0..members).map(node).collect();
+            for node in &mut nodes[..running] {
+                node.report.as_mut().unwrap().ready = is_ready;
+            }
+            for node in &mut nodes[running..] {
+                (node.report, node.pod) = (None, Some(PodFacts::default()));
+            }
+            let quorum = Case { nodes, ..Case::default() }.status().quorum.unwrap();
+            assert_eq!(quorum.state, expected, "{running} of {members}");
+        }
+    }
+}
+
+#[test]
 fn new_nodes_that_do_not_start_do_not_cost_the_members_their_majority() {
     for joined in [1, 2] {
         let mut nodes = nodes();
