@@ -235,6 +235,7 @@ impl Default for Mqtt {
     {"rule": format!("!has(self.expiryWhenUnset) || !self.expiryWhenUnset.matches('{TIME}') || !self.expiryMax.matches('{TIME}') || duration(self.expiryWhenUnset) <= duration(self.expiryMax)"),
      "message": "sessions.expiryWhenUnset must not exceed sessions.expiryMax: lower it, or leave it out to get 2h or expiryMax, whichever is less"},
     {"rule": at_least("self.maxQueuedBytes", "1Ki"), "message": "sessions.maxQueuedBytes must be at least 1Ki: a session could queue nothing"},
+    {"rule": at_least("self.maxQueuedBytesPerUser", "1Mi"), "message": "sessions.maxQueuedBytesPerUser must be at least 1Mi: leave it out for no quota"},
 ])))]
 pub struct Sessions {
     /// Expiry of a session whose MQTT 5 client sets Clean Start 0 and no Session Expiry Interval. Default: 2h, or expiryMax if that is less. 0s ends the session with its connection, as MQTT 5 specifies.
@@ -255,6 +256,9 @@ pub struct Sessions {
     /// Durable sessions of one user, connected or not, 1 to 10000000; default 100000. Each shard admits an equal part, so the first refusal comes somewhat earlier. A further session is refused with 0x97.
     #[schemars(range(min = 1, max = 10_000_000))]
     pub max_per_user: u32,
+    /// Bytes queued for all durable sessions and shared subscriptions of one user, at least 1Mi. Each shard admits an equal part, and a single queue gets at most seven eighths of one part. At the quota the queues of that user count as full. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_queued_bytes_per_user: Option<Quantity>,
 }
 
 impl Default for Sessions {
@@ -268,6 +272,7 @@ impl Default for Sessions {
             queue_full_policy: QueueFullPolicy::RejectNewest,
             max_subscriptions: broker.max_subscriptions,
             max_per_user: broker.max_per_user,
+            max_queued_bytes_per_user: None,
         }
     }
 }

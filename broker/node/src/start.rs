@@ -318,6 +318,8 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
         sessions_per_user: node.config.sessions.max_per_user.div_ceil(node.config.cluster.shards.into()) as usize,
         missed: Tally::default(),
     });
+    let part = |bytes: u64| bytes.div_ceil(node.config.cluster.shards.into());
+    let user_quota = node.config.sessions.max_queued_bytes_per_user.map(part);
     let shards = ShardId::all(node.config.cluster.shards).zip(&node.replicas);
     for ((shard, replica), inputs) in shards.zip(inputs) {
         let Some(rows) = node.raft.rows(GroupId::shard(shard)) else {
@@ -333,6 +335,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
             format_level: node.format_level.clone(),
             memory: node.memory(),
             usage: node.usage.clone(),
+            user_quota,
             context: context.clone(),
             inbound: inputs.inbound,
             effects: inputs.effects,

@@ -31,7 +31,7 @@ const WILL_RESERVE_BYTES: u64 = 16 << 20;
 /// Time that the state store is given to return the space of delivered messages. It begins after about 20 s.
 const RECLAIM_TIME: Duration = Duration::from_mins(1);
 
-/// What the queues of one shard take.
+/// Disk and memory that the queues of one shard take.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShardUsage {
     /// Bytes of memory that their index is charged. Only the leader reports them: a follower may have the state of long ago.

@@ -393,6 +393,7 @@ alerts:
   - a session that is not needed any more ends when a client connects once as its user, with its client id and CleanStart 1
   - raise sessions.maxQueuedMessages or sessions.maxQueuedBytes if the backlog is legitimate; this rolls the pods, and a session gets the new limit at its next CONNECT, a shared subscription at the next SUBSCRIBE of a member
   - raise resources.limits.memory if the log says `the queues of a node with this shard are near their memory limit`
+  - raise sessions.maxQueuedBytesPerUser if the log says `the queues of a user are near`; the line names the user, whose other sessions may hold the backlog
   avoid: Do not restart brokers; queues survive, and nothing is gained.
   clients: >-
     The owner of the full session does not get the messages that were published while it was full, now or later. Other

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::started;
 
-const BAD_CLUSTERS: [(&str, &str); 117] = [
+const BAD_CLUSTERS: [(&str, &str); 118] = [
     ("{proxy: {replicas: 0}}", "greater than or equal to 1"),
     ("{proxy: {terminateTls: [mqtt]}}", "must name listeners with tls"),
     (
@@ -91,6 +91,7 @@ const BAD_CLUSTERS: [(&str, &str); 117] = [
         "could choose its own topics",
     ),
     ("{sessions: {maxQueuedBytes: 0}}", "maxQueuedBytes must be at least 1Ki"),
+    ("{sessions: {maxQueuedBytesPerUser: 1023Ki}}", "maxQueuedBytesPerUser must be at least 1Mi"),
     ("{mqtt: {maxRetainedBytes: 20Ti}}", "must not exceed half of resources.limits.memory"),
     ("{mqtt: {maxRetainedBytes: 1Gi}}", "must not exceed half of resources.limits.memory"),
     ("{fence: {lease: 2h}}", "fence.lease must be between 3s and 60s"),

@@ -205,6 +205,9 @@ pub struct Sessions {
     pub max_subscriptions: u32,
     /// Durable sessions of one user. Each shard admits an equal part of them.
     pub max_per_user: u32,
+    /// Bytes in all queues of one user; `None` for any number. Each shard admits an equal part of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_queued_bytes_per_user: Option<u64>,
 }
 
 impl Default for Sessions {
@@ -217,6 +220,7 @@ impl Default for Sessions {
             queue_full_policy: QueueFullPolicy::RejectNewest,
             max_subscriptions: 10_000,
             max_per_user: 100_000,
+            max_queued_bytes_per_user: None,
         }
     }
 }

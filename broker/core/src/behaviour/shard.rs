@@ -72,6 +72,9 @@ impl Log {
         let random = &self.random;
         let client = format!("c{}", random.below(6));
         let of_session = || self.of_session(&client).unwrap_or_else(|| Operation::Claim(self.claim(&client)));
+        if self.state.format_level() >= crate::shard::USER_QUOTAS && random.one_in(10) {
+            return self.of_users(client.into());
+        }
         match random.below(200) {
             0..8 => Operation::Claim(self.claim(&client)),
             8..100 => of_session(),
@@ -97,6 +100,15 @@ impl Log {
             198 if random.one_in(5) => Operation::Upgrade { level: 0 },
             _ => Operation::Sweep,
         }
+    }
+
+    fn of_users(&self, client: Box<str>) -> Operation {
+        let random = &self.random;
+        if let Operation::Join(join) = self.of_share(client) {
+            return Operation::JoinAs(join, random.pick(["user", "other"]).into());
+        }
+        let used = self.state.quota_uses().map(|(_, used)| used.used).max();
+        Operation::LimitUsers { queued_bytes: random.pick([None, used, Some(random.below(20_000))]) }
     }
 
     /// Returns an operation that suits the session; `None` if the client is to connect.

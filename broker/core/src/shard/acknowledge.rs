@@ -54,13 +54,16 @@ impl ShardState {
         removed: impl IntoIterator<Item = (InboxSeq, Slot)>,
         rows: &mut dyn Rows,
     ) {
+        let mut freed = 0;
         for (sequence, slot) in removed {
             rows.delete(slot_key(id, sequence));
+            freed += u64::from(slot.size);
             self.slot_bytes -= slot.index_bytes();
             if !slot.received {
                 self.bodies.release(&slot, rows);
             }
         }
+        self.update_queued_bytes(id, |bytes| bytes - freed);
     }
 
     /// Applies [`Operation::Pubrec`](super::command::Operation::Pubrec).

@@ -185,6 +185,12 @@ pub enum Operation {
     /// Proposed for a repeated publish, whose earlier copies may still be on their way. Outcome: [`Outcome::Known`], `false` if an
     /// inbox has taken one of them.
     Refuse(Once),
+    /// From this entry on, an inbox counts as full if those of its user are charged this many bytes; `None` for no quota.
+    ///
+    /// Proposed by a leader whose configuration has another quota than the shard. Outcome: [`Outcome::Done`].
+    LimitUsers { queued_bytes: Option<u64> },
+    /// [`Join`](Self::Join) with the user name of the member. The inbox of a share counts towards the quota of its first member's user.
+    JoinAs(Join, Box<str>),
 }
 
 /// SUBSCRIBE with a shared subscription, as the shard of the share sees it.

@@ -159,10 +159,11 @@ impl ShardState {
         let body = self.header.last_body + 1;
         let mut references = References::default();
         for (id, matched) in matches {
-            let has_memory = self.has_room_for_slot(id, matched.identifiers.len(), is_retained);
+            let is_admitted = self.has_room_for_slot(id, matched.identifiers.len(), is_retained)
+                && self.has_room_in_quota(id, is_retained);
             let Some((inbox, limits)) = self.inbox_mut(id) else { continue };
             let size = message.queued_bytes() + (identifier_bytes * matched.identifiers.len()) as u64;
-            if !has_memory || !inbox.has_room(limits, size) {
+            if !is_admitted || !inbox.has_room(limits, size) {
                 inbox.counters.missed += 1;
                 self.dirty.counters.insert(id);
                 continue;
@@ -179,6 +180,7 @@ impl ShardState {
             let (row, index_bytes) = (rows::encode(&slot), slot.index_bytes());
             let sequence = inbox.push(slot);
             self.slot_bytes += index_bytes;
+            self.update_queued_bytes(id, |bytes| bytes + u64::from(references.size));
             rows.add(slot_key(id, sequence), row);
             self.dirty.counters.insert(id);
             self.effects.push(Effect::Ready(id));

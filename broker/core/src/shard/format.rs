@@ -32,6 +32,7 @@ fn a_shard_keeps_its_bytes() {
     state(&mut samples);
     ordered_claims(&mut samples);
     bounded_entries(&mut samples);
+    user_quotas(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -194,6 +195,7 @@ fn shares(samples: &mut Samples) {
         joined: 1091,
         bound_to: Some((NODE, NodeEpoch::new(1092))),
         options: options(QoS::AtMostOnce),
+        user: None,
     };
     samples.add("row.j", &member);
 }
@@ -342,4 +344,16 @@ fn bounded_entries(samples: &mut Samples) {
     samples.add("Operation.LimitQueues", &Operation::LimitQueues(super::QueueLimits { backlogs: 1105, all: 1106 }));
     samples.add("Operation.Recover", &Operation::Recover);
     samples.add("Operation.Refuse", &Operation::Refuse(Once { key: "q:c:1".into(), number: 3, floor: 2 }));
+}
+
+fn user_quotas(samples: &mut Samples) {
+    let (share, client, owner) = ("$share/g/a".into(), "c".into(), OwnerEpoch::FIRST);
+    let join = Join { share, client, owner, bound_to: None, options: options(QoS::AtMostOnce), limits: LIMITS };
+    let (limit, join) = (Operation::LimitUsers { queued_bytes: Some(1107) }, Operation::JoinAs(join, "user".into()));
+    samples.add("Operation.LimitUsers", &limit);
+    samples.add("Operation.JoinAs", &join);
+    let mut rows = BTreeMap::new();
+    ShardState::default().apply(Entry { time: 0, operations: vec![limit, join] }, &mut rows);
+    samples.row("row.x", &rows[&*crate::rows::key(b'x', &[])]);
+    samples.row("row.j.user", &rows[&*crate::rows::key_with_text(b'j', &[1], "c")]);
 }

@@ -27,6 +27,7 @@ mod slots;
 mod state;
 mod sweep;
 mod timers;
+mod users;
 mod view;
 mod work;
 
@@ -44,6 +45,7 @@ pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, 
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};
 pub use sweep::{BOUNDED_ENTRIES, SWEPT_MEMBERS, SWEPT_SUBSCRIPTIONS};
+pub use users::{QuotaUse, USER_QUOTAS};
 pub use work::{ENTRY_WORK, FILTERS_PER_OPERATION};
 
 #[cfg(test)]

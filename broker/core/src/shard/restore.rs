@@ -20,6 +20,7 @@
 //! | `v` | the format level |
 //! | `l` | the limit of all subscriptions, in bytes |
 //! | `k` | the limits of the index of all queues (`QueueLimits`) |
+//! | `x` | the quota of each user, in bytes |
 //! | `o`, key | numbers of an exactly-once key that were seen (`Seen`) |
 //!
 //! Below format level 4 the subscriptions of a session are inline, in its rows `s` and `a`. From level 4 on they move to rows `u` when
@@ -139,6 +140,7 @@ impl ShardState {
             }
         }
         for (id, slots) in std::mem::take(&mut state.discarded) {
+            state.update_queued_bytes(id, |bytes| bytes + slots.bytes());
             match state.inbox_mut(id) {
                 Some((inbox, _)) => *inbox = slots,
                 None => state.discard(id, slots),
@@ -220,6 +222,7 @@ impl ShardState {
             b'v' => self.format_level = rows::decode(kind, value)?,
             b'l' => self.subscription_limit = Some(rows::decode(kind, value)?),
             b'k' => self.queue_limits = Some(rows::decode(kind, value)?),
+            b'x' => self.users.quota = rows::decode(kind, value)?,
             b'w' => {
                 let (number, will) = (one()?, rows::decode::<Will>(kind, value)?);
                 self.will_bytes += will.bytes();

@@ -44,6 +44,25 @@ pub struct Member {
     pub bound_to: Option<(NodeId, NodeEpoch)>,
     /// Subscription options.
     pub options: Options,
+    /// User name; `None` if the member has joined below format level 15. It follows the other fields in the row, if there is one.
+    #[serde(skip)]
+    pub user: Option<Box<str>>,
+}
+
+impl Member {
+    fn encode(&self) -> Vec<u8> {
+        self.user.as_ref().map_or_else(|| rows::encode(self), |user| rows::encode(&(self, user)))
+    }
+
+    fn decode(row: &[u8]) -> Result<Self, Unreadable> {
+        let (member, rest) = postcard::take_from_bytes(row).map_err(|_| Unreadable { kind: 'j' })?;
+        let user = (!rest.is_empty()).then(|| rows::decode(b'j', rest)).transpose()?;
+        Ok(Self { user, ..member })
+    }
+
+    fn user_bytes(&self) -> u64 {
+        self.user.as_deref().map_or(0, str::len) as u64
+    }
 }
 
 /// A shared subscription.
@@ -78,11 +97,16 @@ impl Share {
     pub fn limits(&self) -> Limits {
         self.common.limits
     }
+
+    /// Returns the user towards whose quota the inbox counts: that of the member with the lowest client id.
+    pub(super) fn user(&self) -> Option<&str> {
+        self.members.values().next()?.user.as_deref()
+    }
 }
 
 impl ShardState {
-    /// Applies [`Operation::Join`](super::command::Operation::Join).
-    pub(super) fn join(&mut self, join: Join, rows: &mut dyn Rows) -> Outcome {
+    /// Applies [`Operation::Join`](super::command::Operation::Join), or with a user `JoinAs`.
+    pub(super) fn join(&mut self, join: Join, user: Option<Box<str>>, rows: &mut dyn Rows) -> Outcome {
         let Join { share: text, client, owner, bound_to, options, limits } = join;
         if bound_to.is_some_and(|(node, epoch)| self.has_ended(node, epoch)) {
             return Outcome::Stale;
@@ -102,9 +126,9 @@ impl ShardState {
         }
         share.common.limits = limits;
         share.common.joined += 1;
-        let member = Member { owner, joined: share.common.joined, bound_to, options };
+        let member = Member { owner, joined: share.common.joined, bound_to, options, user };
         rows.put(rows::key(b'g', &[id]), rows::encode(&share.common));
-        rows.put(member_key(id, &client), rows::encode(&member));
+        rows.put(member_key(id, &client), member.encode());
         self.set_member(id, client, Some(member));
         Outcome::Subscribed(vec![Subscribed::Granted { qos: options.qos, awaits_retained: false }])
     }
@@ -130,17 +154,24 @@ impl ShardState {
     fn set_member(&mut self, id: ShareId, client: Box<str>, member: Option<Member>) {
         let Some(share) = self.shares.get_mut(&id) else { return };
         let (before, bytes) = (share.counts.highest(), member_bytes(&client));
+        let queued = share.inbox.bytes();
+        if let Some(user) = share.user() {
+            self.users.update(user, |usage| usage.queued_bytes -= queued);
+        }
         let former = match member {
             Some(member) => {
-                self.member_bytes += bytes;
+                self.member_bytes += bytes + member.user_bytes();
                 share.counts.add(member.options.qos);
                 share.members.insert(client, member)
             }
             None => share.members.remove(&client),
         };
         if let Some(former) = former {
-            self.member_bytes -= bytes;
+            self.member_bytes -= bytes + former.user_bytes();
             share.counts.remove(former.options.qos);
+        }
+        if let Some(user) = share.user() {
+            self.users.update(user, |usage| usage.queued_bytes += queued);
         }
         let (after, filter) = (share.counts.highest(), share.filter.clone());
         if before == after {
@@ -266,7 +297,7 @@ impl ShardState {
         let (share, client) = key.split_at_checked(9).ok_or(Unreadable { kind: 'j' })?;
         let client = std::str::from_utf8(client).map_err(|_| Unreadable { kind: 'j' })?;
         let [id] = rows::numbers(share).ok_or(Unreadable { kind: 'j' })?;
-        self.set_member(id, client.into(), Some(rows::decode(b'j', value)?));
+        self.set_member(id, client.into(), Some(Member::decode(value)?));
         Ok(())
     }
 }

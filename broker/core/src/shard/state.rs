@@ -19,6 +19,7 @@ use super::session::{Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
 use super::sweep::SWEPT_MEMBERS;
 use super::timers::Timers;
+use super::users::Users;
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{Options, QosCounts, route_bytes, subscription_bytes};
@@ -85,8 +86,8 @@ pub struct ShardState {
     pub(super) sessions: BTreeMap<SessionId, Box<Session>>,
     /// Numbers of the sessions, by client id.
     pub(super) clients: HashMap<Box<str>, SessionId>,
-    /// Number of durable sessions, by user name.
-    pub(super) durable_by_user: HashMap<Box<str>, usize>,
+    /// Durable sessions and queued bytes, by user.
+    pub(super) users: Users,
     /// Shared subscriptions.
     pub(super) shares: BTreeMap<ShareId, Share>,
     /// Numbers of the shares, by their text.
@@ -192,7 +193,8 @@ impl ShardState {
                 self.will_bytes -= done.as_ref().map_or(0, Will::bytes);
                 Outcome::Known(done.is_some())
             }
-            Operation::Join(join) => self.join(join, rows),
+            Operation::Join(join) => self.join(join, None, rows),
+            Operation::JoinAs(join, user) => self.join(join, Some(user), rows),
             Operation::Leave { share, client, owner } => self.leave_share(&share, &client, owner, rows),
             Operation::Dismiss { share, client, joined } => self.dismiss(share, &client, joined, rows),
             Operation::AcknowledgeShared { share, client, sequences } => {
@@ -214,6 +216,7 @@ impl ShardState {
             Operation::Refuse(once) => Outcome::Known(self.keys.refuse(&once, self.header.time, rows)),
             Operation::LimitSubscriptions { bytes } => self.limit_subscriptions(bytes, rows),
             Operation::LimitQueues(limits) => self.limit_queues(limits, rows),
+            Operation::LimitUsers { queued_bytes } => self.limit_users(queued_bytes, rows),
             Operation::HasSubscription { client, filter } => {
                 let session = self.session_of(&client).map(|(_, session)| session);
                 Outcome::Known(session.is_some_and(|session| session.profile.subscriptions.contains_key(&filter)))
@@ -284,7 +287,7 @@ impl ShardState {
     pub(super) fn insert_session(&mut self, id: SessionId, session: Session) {
         let profile = &session.profile;
         if profile.durable {
-            *self.durable_by_user.entry(profile.principal.clone()).or_default() += 1;
+            self.users.update(&profile.principal, |usage| usage.durable_sessions += 1);
         }
         self.subscription_bytes += profile.subscriptions.keys().map(|filter| subscription_bytes(filter)).sum::<u64>();
         self.will_bytes += profile.will.as_ref().map_or(0, Will::bytes);
@@ -304,13 +307,12 @@ impl ShardState {
         self.session_bytes -= session.profile.session_bytes();
         self.clients.remove(&session.profile.client);
         self.clients.shrink_if_sparse();
-        let user = &session.profile.principal;
-        match self.durable_by_user.get_mut(user).filter(|_| session.profile.durable) {
-            Some(1) => drop(self.durable_by_user.remove(user)),
-            Some(count) => *count -= 1,
-            None => {}
+        if session.profile.durable || !session.inbox.is_empty() {
+            self.users.update(&session.profile.principal, |usage| {
+                usage.durable_sessions -= usize::from(session.profile.durable);
+                usage.queued_bytes -= session.inbox.bytes();
+            });
         }
-        self.durable_by_user.shrink_if_sparse();
         self.queue_will(session.profile.will.take(), rows);
         self.end_inbox(id, session.profile.client, session.inbox);
         self.discard_subscriptions(id, session.profile.subscriptions, session.has_inline_filters);

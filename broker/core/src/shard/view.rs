@@ -47,11 +47,6 @@ impl ShardState {
         self.sessions.iter().map(|(id, session)| (*id, &**session))
     }
 
-    /// Returns the number of durable sessions of a user.
-    pub fn durable_sessions_of(&self, user: &str) -> usize {
-        self.durable_by_user.get(user).copied().unwrap_or(0)
-    }
-
     /// Returns the share with that number.
     pub fn share(&self, id: ShareId) -> Option<&Share> {
         self.shares.get(&id)

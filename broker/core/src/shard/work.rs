@@ -66,13 +66,15 @@ impl ShardState {
             | Operation::WillDue { .. }
             | Operation::WillDone { .. }
             | Operation::Join(_)
+            | Operation::JoinAs(..)
             | Operation::Leave { .. }
             | Operation::Dismiss { .. }
             | Operation::HasSubscription { .. }
             | Operation::Upgrade { .. }
             | Operation::Sweep
             | Operation::LimitSubscriptions { .. }
-            | Operation::LimitQueues(_) => 0,
+            | Operation::LimitQueues(_)
+            | Operation::LimitUsers { .. } => 0,
         }
     }
 

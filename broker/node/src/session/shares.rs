@@ -19,6 +19,7 @@ use super::inflight::{Full, delivery};
 use super::local::LocalSession;
 use super::node_session::NodeSession;
 use super::subscribe::{granted, options};
+use crate::membership::FormatLevel;
 use crate::shard::SharedDelivery;
 
 /// Most unacknowledged messages of one share.
@@ -324,7 +325,12 @@ impl NodeSession {
             options: options(wanted),
             limits: self.context.limits(),
         };
-        let joined = shard.call(Operation::Join(join)).await;
+        let join = if self.context.format_level.is_at_least(FormatLevel::USER_QUOTAS) {
+            Operation::JoinAs(join, (*local.principal).into())
+        } else {
+            Operation::Join(join)
+        };
+        let joined = shard.call(join).await;
         let code = granted(joined, 1).await.first().copied().unwrap_or(ReasonCode::UnspecifiedError);
         if code == ReasonCode::QuotaExceeded {
             local.shares.lock().leave(&share);

@@ -32,4 +32,5 @@ mod shares;
 mod short_queues;
 mod takeover;
 mod test_cluster;
+mod user_quota;
 mod will_order;

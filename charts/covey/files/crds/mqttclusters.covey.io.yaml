@@ -2008,6 +2008,13 @@ spec:
                     x-kubernetes-validations:
                     - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
                       rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
+                  maxQueuedBytesPerUser:
+                    description: "Bytes queued for all durable sessions and shared subscriptions of one user, at least 1Mi. Each shard admits an equal part, and a single queue gets at most seven eighths of one part. At the quota the queues of that user count as full. Default: any number."
+                    maxLength: 20
+                    x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
+                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   maxQueuedMessages:
                     default: 100000
                     description: Messages queued for one session, 1 to 10000000; default 100000.
@@ -2036,6 +2043,8 @@ spec:
                   rule: "!has(self.expiryWhenUnset) || !self.expiryWhenUnset.matches('^([0-9]+[hms])+$') || !self.expiryMax.matches('^([0-9]+[hms])+$') || duration(self.expiryWhenUnset) <= duration(self.expiryMax)"
                 - message: "sessions.maxQueuedBytes must be at least 1Ki: a session could queue nothing"
                   rule: "!has(self.maxQueuedBytes) || !string(self.maxQueuedBytes).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.maxQueuedBytes)).compareTo(quantity('1Ki')) >= 0"
+                - message: "sessions.maxQueuedBytesPerUser must be at least 1Mi: leave it out for no quota"
+                  rule: "!has(self.maxQueuedBytesPerUser) || !string(self.maxQueuedBytesPerUser).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.maxQueuedBytesPerUser)).compareTo(quantity('1Mi')) >= 0"
               shards:
                 default: 8
                 description: >-

@@ -391,11 +391,17 @@ fn sessions(spec: &MqttClusterSpec, problems: &mut Problems) -> config::Sessions
         },
         max_subscriptions: spec.sessions.max_subscriptions,
         max_per_user: spec.sessions.max_per_user,
+        max_queued_bytes_per_user: (spec.sessions.max_queued_bytes_per_user.as_ref())
+            .map(|bytes| problems.bytes("sessions.maxQueuedBytesPerUser", bytes)),
     };
     problems.range("sessions.maxQueuedMessages", sessions.max_queued_messages, 10_000_000);
     problems.range("sessions.maxSubscriptions", sessions.max_subscriptions, 100_000);
     problems.range("sessions.maxPerUser", sessions.max_per_user, 10_000_000);
     problems.expect(sessions.max_queued_bytes >= 1024, "sessions.maxQueuedBytes must be at least 1Ki");
+    problems.expect(
+        sessions.max_queued_bytes_per_user.is_none_or(|bytes| bytes >= 1 << 20),
+        "sessions.maxQueuedBytesPerUser must be at least 1Mi",
+    );
     problems.expect(
         sessions.expiry_when_unset <= sessions.expiry_max,
         "sessions.expiryWhenUnset must not exceed sessions.expiryMax",

@@ -229,7 +229,7 @@ fn sessions_that_have_ended_leave_no_memory_behind() {
     for end in ends {
         shard.apply(Operation::End(end));
     }
-    let capacities = [shard.state.clients.capacity(), shard.state.durable_by_user.capacity()];
+    let capacities = [shard.state.clients.capacity(), shard.state.users.usage.capacity()];
     assert!(capacities.iter().all(|capacity| *capacity <= 256), "{capacities:?}");
 }
 

@@ -16,6 +16,7 @@ mod memory;
 mod recover;
 mod refusals;
 mod share;
+mod users;
 
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -340,6 +341,7 @@ fn any_rule() -> impl Strategy<Value = Operation> {
         1 => (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
         1 => (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),
         1 => (0_u64..400).prop_map(|backlogs| Operation::LimitQueues(QueueLimits { backlogs, all: backlogs + 200 })),
+        1 => prop::option::of(0_u64..600).prop_map(|queued_bytes| Operation::LimitUsers { queued_bytes }),
     ]
 }
 
@@ -418,7 +420,7 @@ fn view(state: &ShardState) -> String {
     format!(
         "{} {sessions:?} {shares:?} {routes:?} {wills:?} {bytes:?} {:?}",
         state.time(),
-        (state.unreleased, state.session_bytes)
+        (state.unreleased, state.session_bytes, state.user_quota(), users::queued_bytes(state))
     )
 }
 

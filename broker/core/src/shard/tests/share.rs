@@ -18,7 +18,12 @@ pub(super) fn join(client: &str, owner: u64, qos: QoS, transient: bool) -> Opera
     })
 }
 
-fn leave(client: &str, owner: u64) -> Operation {
+pub(super) fn join_as(join: Operation, user: &str) -> Operation {
+    let Operation::Join(join) = join else { unreachable!() };
+    Operation::JoinAs(join, user.into())
+}
+
+pub(super) fn leave(client: &str, owner: u64) -> Operation {
     Operation::Leave { share: SHARE.into(), client: client.into(), owner: OwnerEpoch::new(owner) }
 }
 
@@ -27,7 +32,8 @@ pub(super) fn any_operation() -> impl Strategy<Value = Operation> {
     let client = prop::sample::select(vec!["a", "b", "c"]);
     (client, 1_u64..8, any_qos(), any::<bool>(), 0_u8..5).prop_map(
         |(client, number, qos, transient, kind)| match kind {
-            0 | 1 => join(client, number, qos, transient),
+            0 => join(client, number, qos, transient),
+            1 => join_as(join(client, number, qos, transient), if number < 4 { "p" } else { "q" }),
             2 => leave(client, number),
             3 => Operation::Dismiss { share: number, client: client.into(), joined: number / 2 },
             _ => {

@@ -246,6 +246,9 @@ impl ShardClient {
             Operation::Join(Join { share, client, .. }) | Operation::Leave { share, client, .. } => {
                 Bound::Charge(self.membership_window.charge(window::member_size(share, client)))
             }
+            Operation::JoinAs(Join { share, client, .. }, user) => {
+                Bound::Charge(self.membership_window.charge(window::member_size(share, client) + user.len()))
+            }
             Operation::Refuse(once) => Bound::Charge(self.window.charge(size_of::<Call>() + once.key.len())),
             _ => Bound::None,
         };

@@ -8,7 +8,7 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 
-use covey_core::shard::{Inbox, Limits, Operation, Session, SessionId, ShardState, Share, ShareId, Slot};
+use covey_core::shard::{Inbox, Limits, Operation, QuotaUse, Session, SessionId, ShardState, Share, ShareId, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::delivery::MAX_WINDOW;
@@ -73,11 +73,11 @@ impl<'a> Offline<'a> {
         }
     }
 
-    /// Returns whether the inbox is half full, has refused a message or takes memory that is short.
-    fn needs_room(self, is_memory_short: bool) -> bool {
+    /// Returns whether the inbox is half full, has refused a message or takes memory or a quota that `is_short`.
+    fn needs_room(self, is_short: bool) -> bool {
         let (inbox, limits) = self.inbox();
         let is_half_full = inbox.len() >= limits.messages as usize / 2 || inbox.bytes() >= limits.bytes / 2;
-        is_half_full || inbox.has_missed() || (is_memory_short && !inbox.is_empty())
+        is_half_full || inbox.has_missed() || (is_short && !inbox.is_empty())
     }
 }
 
@@ -113,8 +113,9 @@ impl Expiry {
         let sessions = state.offline_sessions().map(|(id, session)| (id, Offline::Session(session)));
         let shares =
             state.shares().filter(|(id, _)| shares.is_offline(*id)).map(|(id, share)| (id, Offline::Share(share)));
+        let is_short = |id| is_memory_short || state.quota_use(id).is_some_and(QuotaUse::is_near);
         let mut inboxes: Vec<_> =
-            sessions.chain(shares).filter(|(_, offline)| offline.needs_room(is_memory_short)).collect();
+            sessions.chain(shares).filter(|(id, offline)| offline.needs_room(is_short(*id))).collect();
         inboxes.sort_by_key(|(id, _)| (*id <= self.last, *id));
         let former = std::mem::take(&mut self.passes);
         let mut operations = Vec::new();

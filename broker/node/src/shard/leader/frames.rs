@@ -207,7 +207,7 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
         Operation::Unsubscribe { client, owner, .. } | Operation::Leave { client, owner, .. } => {
             Waiter::Subscribe { link, id, client: client.clone(), owner: *owner, filters: Vec::new(), joined: None }
         }
-        Operation::Join(join) => Waiter::Subscribe {
+        Operation::Join(join) | Operation::JoinAs(join, _) => Waiter::Subscribe {
             link,
             id,
             client: join.client.clone(),

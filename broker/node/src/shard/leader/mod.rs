@@ -19,6 +19,7 @@ mod sent;
 mod shares;
 mod timers;
 mod turn;
+mod users;
 mod wills;
 
 use std::collections::HashMap;
@@ -50,6 +51,7 @@ use routes::Routes;
 use shares::Shares;
 use timers::DueSessions;
 use turn::Input;
+use users::UserQuota;
 use wills::Wills;
 
 use super::link::{Inbound, LinkId};
@@ -87,6 +89,8 @@ pub(crate) struct Leader {
     pub memory: Memory,
     /// Space and memory on the other replicas.
     pub usage: Arc<ClusterUsage>,
+    /// Most bytes that the shard queues for one user; `None` for any number.
+    pub user_quota: Option<u64>,
     /// Callbacks into the node.
     pub context: Arc<dyn LeaderContext>,
     /// Frames of nodes, and beginnings and ends of links.
@@ -109,6 +113,8 @@ struct Term {
     format_level: u32,
     /// Limits of the memory that the shard takes.
     limits: Limits,
+    /// Limit of the queues of each user.
+    user_quota: UserQuota,
     /// Message bodies that are being read from the disk.
     loads: Loads,
     /// Open links, from this node and from others.
@@ -264,6 +270,7 @@ impl Leader {
             pipeline: self.raft.pipeline(group, leadership.term),
             format_level: state.format_level(),
             limits: Limits::of(&state, sharing),
+            user_quota: UserQuota::of(&state),
             loads: Loads::default(),
             links: HashMap::new(),
             batch: Batch::new(state.time()),

@@ -109,6 +109,7 @@ impl Leader {
         }
         self.watch_readings(term, &state);
         self.watch_memory(term, &state);
+        self.watch_users(term, &state);
         drop(state);
         self.publish_wills(term);
         self.continue_sweep(term);

@@ -116,6 +116,7 @@ impl Leader {
         }
         self.update_level(term);
         self.update_limits(term);
+        self.update_user_quota(term);
         term.batch.propose(&term.pipeline, &self.replica.state, || {
             term.acknowledge_at = None;
             let collected = term.deliveries.take_acknowledged();

@@ -12,23 +12,24 @@
 //! unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
 //!
 //! A session has at most [`MAX_BEGUN`] readings; its other filters wait for those. The slices of all sessions share one window.
-//! While the memory of all queues is short, a session gets no more than its client takes: [`Reader::allowance`].
+//! While the memory of all queues or the quota of its user is short, a session gets no more than its client takes: [`allowance`].
 
+mod allowance;
 mod unsubscribes;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{GUARANTEED, Operation, Outcome, Publication, QueueLimits, Session, SessionId, ShardState};
+use covey_core::shard::{Operation, Outcome, Publication, Session, SessionId, ShardState};
 use covey_types::{InboxSeq, OwnerEpoch};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::allowance::Allowance;
 use self::unsubscribes::Unsubscribes;
 use super::batch::Waiter;
-use super::delivery::Deliveries;
 use super::{Leader, Term};
 use crate::publish::{Pace, Reading};
 
@@ -41,8 +42,6 @@ const MAX_WOKEN: usize = 16;
 const MAX_LIVE_COPIES: usize = 1000;
 /// Most readings of a session. Each takes about a kilobyte, which is much more than its subscription is charged.
 const MAX_BEGUN: usize = 128;
-/// Most retained messages that wait to be sent to a client while memory is short.
-const MAX_UNSENT: usize = 64;
 /// Bytes that a proposed message takes besides those that it is charged in an inbox. The index of the queues takes as many for it.
 const MESSAGE_BYTES: usize = 128;
 
@@ -72,6 +71,16 @@ pub(super) type Slice = (Rest, Vec<Publication>, Option<Reading>);
 pub(super) struct Size {
     messages: usize,
     bytes: u64,
+}
+
+impl Size {
+    fn plus(self, other: Self) -> Self {
+        Self { messages: self.messages + other.messages, bytes: self.bytes + other.bytes }
+    }
+
+    fn minus(self, other: Self) -> Self {
+        Self { messages: self.messages.saturating_sub(other.messages), bytes: self.bytes.saturating_sub(other.bytes) }
+    }
 }
 
 /// Readings in progress.
@@ -122,45 +131,7 @@ struct Wanted {
     is_queued: bool,
 }
 
-/// How much is left of the memory of all queues, with the number of retained messages that a shard may still queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Supply {
-    Plenty(usize),
-    /// Backlogs are near their limit or beyond it.
-    Short(usize),
-    /// Half of the reserve for the queues of clients that keep up is used.
-    Exhausted,
-    /// The volume is nearly full, and each session stores its own copies.
-    NoSpace,
-}
-
-impl Supply {
-    /// `used` and `reserve` are bytes of the shard.
-    fn of(limits: QueueLimits, used: u64, reserve: u64) -> Self {
-        let free = limits.all.saturating_sub(used + reserve / 2);
-        match usize::try_from(free).unwrap_or(usize::MAX) / MESSAGE_BYTES {
-            0 => Self::Exhausted,
-            room if used < limits.backlogs / 8 * 7 => Self::Plenty(room),
-            room => Self::Short(room),
-        }
-    }
-}
-
 impl Reader {
-    /// Returns how many more messages the memory of all queues allows for this session. A slow client would otherwise fill it, so
-    /// that offline sessions miss live messages, and the shard refuses retained ones.
-    fn allowance(&self, supply: Supply, id: SessionId, session: &Session, deliveries: &Deliveries) -> usize {
-        let has_taken_all =
-            || deliveries.link_of(id).is_some() && deliveries.has_sent(id, session, self.committed_before);
-        match supply {
-            Supply::Plenty(room) => room,
-            Supply::Short(room) if has_taken_all() => room.min(MAX_UNSENT.saturating_sub(self.proposed.messages)),
-            Supply::Short(_) | Supply::NoSpace => 0,
-            // The other half is for live messages.
-            Supply::Exhausted => (GUARANTEED / 2).saturating_sub(session.inbox.len() + self.proposed.messages),
-        }
-    }
-
     /// Returns whether the inbox stays within one `part`-th of its limits with `more`. An empty one takes any message.
     fn has_room(&self, session: &Session, more: Size, part: u8) -> bool {
         let (inbox, limits) = (&session.inbox, session.profile.limits);
@@ -172,21 +143,22 @@ impl Reader {
     }
 
     /// Returns the size of the first messages of a slice that fit into the inbox and the allowance.
-    fn fitting(&self, session: &Session, slice: &[Publication], allowance: usize) -> Size {
-        let sums = slice.iter().take(if self.is_hurried { usize::MAX } else { allowance }).scan(
-            Size::default(),
-            |sum, message| {
-                *sum = Size { messages: sum.messages + 1, bytes: sum.bytes + message.queued_bytes() };
-                Some(*sum)
-            },
-        );
-        sums.take_while(|sum| self.has_room(session, *sum, 2)).last().unwrap_or_default()
+    fn fitting(&self, session: &Session, slice: &[Publication], allowance: Allowance) -> Size {
+        let mut sum = Size::default();
+        for message in slice {
+            let next = sum.plus(Size { messages: 1, bytes: message.queued_bytes() });
+            if !(self.is_hurried || allowance.has_room_after(sum)) || !self.has_room(session, next, 2) {
+                break;
+            }
+            sum = next;
+        }
+        sum
     }
 
     /// Returns a parked reading that may go on: the inbox is no more than a quarter full, and its next message fits.
-    fn wake(&mut self, session: &Session, allowance: usize) -> Option<Rest> {
+    fn wake(&mut self, session: &Session, allowance: Allowance) -> Option<Rest> {
         let (_, &(_, bytes)) = self.parked.first_key_value()?;
-        let has_room = (allowance > 0 || self.is_hurried)
+        let has_room = (allowance.has_room_after(Size::default()) || self.is_hurried)
             && self.has_room(session, Size { messages: 1, bytes: 0 }, 4)
             && self.has_room(session, Size { messages: 1, bytes }, 2);
         if !has_room || Arc::strong_count(&self.woken) > MAX_WOKEN {
@@ -378,29 +350,17 @@ impl Leader {
         term.readings.read(rest, slice);
     }
 
-    /// Returns what is left of the memory of all queues once the proposed slices and limits are applied.
-    fn supply(&self, term: &Term, state: &ShardState) -> Supply {
-        if !self.usage.has_space_in(self.shard) {
-            return Supply::NoSpace;
-        }
-        let used = state.index_bytes() + term.readings.proposed_index_bytes();
-        let supply = |limits| Supply::of(limits, used, self.memory.queue_reserve());
-        term.limits.queues.map_or(Supply::Plenty(usize::MAX), supply)
-    }
-
     /// Commits as much of a slice as fits into the inbox of the session. The rest is read again.
     pub(super) fn on_slice_read(&self, term: &mut Term, (mut rest, mut messages, next): Slice) {
         let state = self.replica.state.lock();
-        let supply = self.supply(term, &state);
-        let Some(reader) = term.readings.readers.get_mut(&*rest.client).filter(|_| !rest.ended.is_cancelled()) else {
+        let is_wanted = |session: &Session| session.is_held_by(rest.owner) && !rest.ended.is_cancelled();
+        let Some((id, session)) = state.session_of(&rest.client).filter(|(_, session)| is_wanted(session)) else {
             return;
         };
-        let fitting = |(id, session)| {
-            (id, reader.fitting(session, &messages, reader.allowance(supply, id, session, &term.deliveries)))
-        };
-        let found = state.session_of(&rest.client).filter(|(_, session)| session.is_held_by(rest.owner)).map(fitting);
+        let Some(allowance) = self.allowance(term, &state, id) else { return };
+        let Some(reader) = term.readings.readers.get_mut(&*rest.client) else { return };
+        let size = reader.fitting(session, &messages, allowance);
         drop(state);
-        let Some((id, size)) = found else { return };
         let mut last = false;
         if size.messages < messages.len() {
             let next_bytes = messages.drain(size.messages..).next().map_or(0, |next| next.queued_bytes());
@@ -416,8 +376,7 @@ impl Leader {
         } else {
             last = true;
         }
-        reader.proposed.messages += size.messages;
-        reader.proposed.bytes += size.bytes;
+        reader.proposed = reader.proposed.plus(size);
         term.readings.proposed += size.messages;
         (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_outdated());
         let (client, owner, filter) = ((*rest.client).into(), rest.owner, rest.filter.clone());
@@ -432,8 +391,7 @@ impl Leader {
         term.readings.proposed = term.readings.proposed.saturating_sub(size.messages);
         let reader = term.readings.readers.get_mut(&*rest.client).filter(|reader| reader.owner == rest.owner);
         let Some(Reader { proposed, committed_before, .. }) = reader else { return };
-        proposed.messages = proposed.messages.saturating_sub(size.messages);
-        proposed.bytes = proposed.bytes.saturating_sub(size.bytes);
+        *proposed = proposed.minus(size);
         let state = self.replica.state.lock();
         if let Some((id, session)) = state.session_of(&rest.client) {
             if size.messages > 0 {
@@ -453,9 +411,9 @@ impl Leader {
     /// Lets parked readings of a session go on, as far as its inbox has room, and begins queued ones.
     pub(super) fn wake_readings(&self, term: &mut Term, state: &ShardState, id: SessionId) {
         let Some(session) = state.session(id) else { return };
-        let supply = self.supply(term, state);
+        let Some(allowance) = self.allowance(term, state, id) else { return };
         while let Some(reader) = term.readings.readers.get_mut(&session.profile.client)
-            && let Some(rest) = reader.wake(session, reader.allowance(supply, id, session, &term.deliveries))
+            && let Some(rest) = reader.wake(session, allowance)
         {
             self.read_slice(term, rest);
         }

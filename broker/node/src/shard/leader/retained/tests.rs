@@ -1,4 +1,4 @@
-//! The order and the end of readings, and what the memory of all queues allows them.
+//! The order and the end of readings.
 
 use std::future::pending;
 
@@ -56,15 +56,4 @@ fn a_subscribe_that_its_node_repeats_counts_once() {
         readings.ask("c", OwnerEpoch::FIRST, "a", call);
     }
     assert_eq!(readings.readers["c"].wanted["a"].passes, 2);
-}
-
-#[test]
-fn the_supply_of_a_shard_depends_on_what_is_free_and_not_on_what_it_holds() {
-    const MIB: u64 = 1 << 20;
-    let supply =
-        |backlogs, all, used| Supply::of(QueueLimits { backlogs: backlogs * MIB, all: all * MIB }, used * MIB, 4 * MIB);
-    assert_eq!([supply(28, 32, 24), supply(28, 32, 25)], [Supply::Plenty(6 << 13), Supply::Short(5 << 13)]);
-    for used in [1, 60] {
-        assert_eq!([supply(0, used + 3, used), supply(0, used + 2, used)], [Supply::Short(1 << 13), Supply::Exhausted]);
-    }
 }
