@@ -41,6 +41,15 @@ func age(write func()) {
 	}
 }
 
+// ensureOffline resumes a session, and waits until the broker has closed that connection. Most programs do not wait for that, and
+// a message that was sent to their connection meanwhile would not expire.
+func ensureOffline(t *testing.T, brokers *cluster, clientID string) {
+	t.Helper()
+	c := newClient(t, brokers, 5, "").lasting(long)
+	c.login.ClientID = clientID
+	c.resume(0, true).disconnect()
+}
+
 // run is one case with one program over one transport.
 type run struct {
 	*testing.T
@@ -284,6 +293,7 @@ func expiry(r run) {
 	before := r.connect("sleeper", 0, r.sleeper())
 	before.subscribe(r.topic, 1)
 	before.disconnect()
+	ensureOffline(r.T, r.brokers, r.id+"-sleeper")
 	publisher := r.connect("publisher", 1, r.login())
 	short, long := r.message("short"), r.message("long")
 	short.Expiry, long.Expiry = 1, 600

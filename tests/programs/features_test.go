@@ -123,6 +123,8 @@ func (s *stream) transient() {
 // retained demands that a new subscriber gets the last message of the stream, and those retained before earlier kills.
 func (s *stream) retained() {
 	s.compose = func(payload string) wire.Packet { return retain(message(s.topic, payload, s.qos)) }
+	// A message that is published just after the SUBACK may also come as a retained one.
+	s.subscribe = func(c *client) { c.subscribe(s.topic+"/#", s.qos|wire.RetainedNever) }
 	s.inspect(func(_ *client, p wire.Packet) { s.check(!p.Retain, "the live message %q has RETAIN", p.Payload) })
 	var kept []wire.Packet
 	s.before = func() {
@@ -244,10 +246,13 @@ func (s *stream) request() {
 
 // flowControl has a Receive Maximum below a burst, which has to be reached. The client fails if it is exceeded.
 func (s *stream) flowControl() {
-	s.subscriber.with(wire.ReceiveMaximum.Number(burst - 1))
+	c := s.subscriber.with(wire.ReceiveMaximum.Number(burst - 1))
 	s.after = func() {
-		s.listen()
-		s.until("a full window", s.round, func() bool { return len(s.subscriber.inFlight) == burst-1 })
+		// Rounds need not fill the window: each may acknowledge one message and read one, while the next is on its way.
+		s.queue()
+		for len(c.inFlight) < burst-1 {
+			c.step()
+		}
 	}
 }
 

@@ -74,6 +74,7 @@ func TestMosquittoCommands(t *testing.T) {
 		}},
 		{"expiry", func(c commands) {
 			c.sleep("1")
+			ensureOffline(c.T, brokers, c.Name())
 			c.publish("-m", "short", "-D", "publish", "message-expiry-interval", "1")
 			c.publish("-m", "long", "-D", "publish", "message-expiry-interval", "600")
 			age(func() { c.publish("-m", "later") })

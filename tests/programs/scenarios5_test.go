@@ -46,8 +46,8 @@ func (s scenario) messageExpiry() {
 
 func (s scenario) options() {
 	own := message(s.topic, "own", 1)
-	local := s.client("local").connect(1).subscribe(s.topic, 2|wire.NoLocal)
-	other := s.client("other").connect(2).subscribe(s.topic, 2|wire.NoLocal|wire.RetainAsPublished)
+	local := s.client("local").connect(1).subscribe(s.topic, 2|wire.NoLocal|wire.RetainedNever)
+	other := s.client("other").connect(2).subscribe(s.topic, 2|wire.NoLocal|wire.RetainAsPublished|wire.RetainedNever)
 	local.publish(own)
 	other.expect(own)
 	flagged := message(s.topic, "flagged", 1)

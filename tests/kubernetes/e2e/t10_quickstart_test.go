@@ -53,7 +53,8 @@ func TestQuickstart(t *testing.T) {
 
 // tenReconciles triggers ten reconciles by annotating the resource, and checks that no child changes.
 func tenReconciles(s *scenario) {
-	s.ensureReady()
+	// The PodDisruptionBudget changes once more when all voters are in sync.
+	s.settles()
 	owner, err := s.get("mqttcluster", s.cluster)
 	if err != nil {
 		s.Fatal(err)

@@ -22,7 +22,8 @@ async fn move_during_a_write(cluster: &TestCluster, qos: QoS, newer: &str, disco
         term_of(cluster, GroupId::META, 1).await,
     ];
     let mut watcher = cluster.admit(2, request("watcher", 0)).await;
-    subscribe(&watcher.session, filter("state/+")).await;
+    // A search for retained messages could outlast the cut, and find those below.
+    subscribe(&watcher.session, Subscription { retain_handling: 2, ..filter("state/+") }).await;
     let former = cluster.admit(2, request("device", 0)).await;
     cluster.links().cut_calls(2, 0);
     let packet = PacketId::new(1).filter(|_| qos == QoS::ExactlyOnce);
