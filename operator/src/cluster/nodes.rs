@@ -349,11 +349,18 @@ fn groups_led<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> u64 {
 }
 
 /// Returns the number of groups whose leader no node knows. A node that is cut off from its peers knows no leader, so a
-/// group counts only if none of its replicas knows one.
-pub fn leaderless_groups(nodes: &[Node]) -> usize {
+/// group counts only if none of its replicas knows one. Those of all `groups` whose replicas are all down count too.
+pub fn leaderless_groups(nodes: &[Node], groups: u32) -> usize {
     let mut known = BTreeMap::<u32, bool>::new();
     for group in nodes.iter().filter_map(|node| node.report.as_ref()).flat_map(|report| &report.groups) {
         *known.entry(group.group).or_default() |= group.has_leader;
+    }
+    // A group has three replicas. One that no report names may be on a node that only the operator does not reach.
+    let down = members(nodes).iter().filter(|node| node.report.as_ref().is_none_or(|report| !report.member)).count();
+    if !known.is_empty() && down >= REDUNDANT && !nodes.iter().any(Node::is_unreachable) {
+        for group in 0..groups {
+            known.entry(group).or_default();
+        }
     }
     known.values().filter(|has_leader| !**has_leader).count()
 }

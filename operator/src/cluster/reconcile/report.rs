@@ -80,6 +80,7 @@ impl Pass<'_> {
             revision: revision.as_deref(),
             is_unseen: revision.is_none() && seen.is_some(),
             size: self.basics.replicas,
+            groups: self.basics.groups,
             pods: &self.inputs.pods,
             entrance: if has_proxy { &self.inputs.proxies } else { &self.inputs.pods },
             service,

@@ -85,6 +85,8 @@ pub struct Observed<'a> {
     pub is_unseen: bool,
     /// Number of nodes that the cluster is to have.
     pub size: u32,
+    /// Number of its Raft groups.
+    pub groups: u32,
     /// The broker pods that exist.
     pub pods: &'a [Pod],
     /// Those that clients connect to: of HAProxy, or the brokers.

@@ -21,7 +21,7 @@ pub(super) fn quorum(observed: &Observed<'_>) -> Quorum {
     let in_touch: Vec<_> = nodes.iter().filter(|node| is_in_touch(node)).collect();
     let leader = in_touch.iter().filter_map(|node| node.report.as_ref()).map(|report| &report.meta_leader).next();
     let leader = leader.and_then(|id| nodes.iter().find(|node| node.report.as_ref().is_some_and(|r| r.node_id == *id)));
-    let leaderless = i64::try_from(nodes::leaderless_groups(nodes)).unwrap_or(i64::MAX);
+    let leaderless = i64::try_from(nodes::leaderless_groups(nodes, observed.groups)).unwrap_or(i64::MAX);
     let state = match observed.phase {
         Phase::Forming { .. } => "Forming",
         Phase::AllDisksEmpty => "Lost",

@@ -56,6 +56,23 @@ fn the_quorum_is_not_lost_while_a_minority_of_the_members_has_the_majority_of_th
 }
 
 #[test]
+fn a_shard_whose_replicas_are_all_down_has_no_leader() {
+    for (is_ready_by_kubelet, leaderless, available) in [(false, 1, "False"), (true, 0, "True")] {
+        let mut nodes: Vec<_> = (0..7).map(node).collect();
+        for node in &mut nodes[..4] {
+            node.report.as_mut().unwrap().groups =
+                (0..9).map(|group| GroupReplica { group, has_leader: true }).collect();
+        }
+        for node in &mut nodes[4..] {
+            (node.report, node.pod) = (None, Some(PodFacts { ready: is_ready_by_kubelet, ..PodFacts::default() }));
+        }
+        let status = Case { nodes, ..Case::default() }.status();
+        assert_eq!(status_of(&status.conditions, "Available"), Some(available));
+        assert_eq!(status.quorum.unwrap().leaderless_groups, leaderless);
+    }
+}
+
+#[test]
 fn new_nodes_that_do_not_start_do_not_cost_the_members_their_majority() {
     for joined in [1, 2] {
         let mut nodes = nodes();

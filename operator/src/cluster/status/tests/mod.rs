@@ -103,6 +103,7 @@ impl Case {
             paused: self.paused,
             blocked: self.blocked.as_ref(),
             nodes: &self.nodes,
+            groups: 10,
             phase: &self.phase,
             step: &self.step,
             scale: &self.scale,
