@@ -140,7 +140,6 @@ impl ShardState {
             }
         }
         for (id, slots) in std::mem::take(&mut state.discarded) {
-            state.update_queued_bytes(id, |bytes| bytes + slots.bytes());
             match state.inbox_mut(id) {
                 Some((inbox, _)) => *inbox = slots,
                 None => state.discard(id, slots),
@@ -222,7 +221,7 @@ impl ShardState {
             b'v' => self.format_level = rows::decode(kind, value)?,
             b'l' => self.subscription_limit = Some(rows::decode(kind, value)?),
             b'k' => self.queue_limits = Some(rows::decode(kind, value)?),
-            b'x' => self.users.quota = rows::decode(kind, value)?,
+            b'x' => self.set_user_quota(rows::decode(kind, value)?),
             b'w' => {
                 let (number, will) = (one()?, rows::decode::<Will>(kind, value)?);
                 self.will_bytes += will.bytes();

@@ -156,7 +156,7 @@ impl ShardState {
         let (before, bytes) = (share.counts.highest(), member_bytes(&client));
         let queued = share.inbox.bytes();
         if let Some(user) = share.user() {
-            self.users.update(user, |usage| usage.queued_bytes -= queued);
+            self.users.update_bytes(user, |bytes| bytes - queued);
         }
         let former = match member {
             Some(member) => {
@@ -171,7 +171,7 @@ impl ShardState {
             share.counts.remove(former.options.qos);
         }
         if let Some(user) = share.user() {
-            self.users.update(user, |usage| usage.queued_bytes += queued);
+            self.users.update_bytes(user, |bytes| bytes + queued);
         }
         let (after, filter) = (share.counts.highest(), share.filter.clone());
         if before == after {

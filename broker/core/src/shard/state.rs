@@ -307,11 +307,11 @@ impl ShardState {
         self.session_bytes -= session.profile.session_bytes();
         self.clients.remove(&session.profile.client);
         self.clients.shrink_if_sparse();
-        if session.profile.durable || !session.inbox.is_empty() {
-            self.users.update(&session.profile.principal, |usage| {
-                usage.durable_sessions -= usize::from(session.profile.durable);
-                usage.queued_bytes -= session.inbox.bytes();
-            });
+        if session.profile.durable {
+            self.users.update(&session.profile.principal, |usage| usage.durable_sessions -= 1);
+        }
+        if !session.inbox.is_empty() {
+            self.users.update_bytes(&session.profile.principal, |bytes| bytes - session.inbox.bytes());
         }
         self.queue_will(session.profile.will.take(), rows);
         self.end_inbox(id, session.profile.client, session.inbox);

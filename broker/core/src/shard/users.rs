@@ -1,13 +1,13 @@
 //! The sessions and queued bytes of each user in a shard, and the quota of those bytes (docs/adr/0065-queues-of-a-user.md).
 //!
-//! Invariant: a user is charged the bytes of the inboxes of its sessions, and of the shares whose first member is one of its clients. A
-//! discarded inbox is charged to no user.
+//! Invariant: while a quota is set, a user is charged the bytes of the inboxes of its sessions, and of the shares whose first member is one
+//! of its clients. A discarded inbox is charged to no user. Without a quota no bytes are counted, since that slows every fan-out.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::command::Outcome;
-use super::session::SessionId;
-use super::share::Share;
+use super::session::{Session, SessionId};
+use super::share::{Share, ShareId};
 use super::state::ShardState;
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
@@ -22,13 +22,13 @@ pub(super) struct Users {
     /// By user name. No value is the default.
     pub(super) usage: HashMap<Box<str>, Usage>,
     /// Most queued bytes of each user; `None` for any number. Value of row `x`.
-    pub(super) quota: Option<u64>,
+    quota: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     pub(super) durable_sessions: usize,
-    pub(super) queued_bytes: u64,
+    queued_bytes: u64,
 }
 
 impl Users {
@@ -47,6 +47,22 @@ impl Users {
             self.usage.shrink_if_sparse();
         }
     }
+
+    /// Changes the queued bytes of a user, if there is a quota.
+    pub(super) fn update_bytes(&mut self, user: &str, change: impl FnOnce(u64) -> u64) {
+        if self.quota.is_some() {
+            self.update(user, |usage| usage.queued_bytes = change(usage.queued_bytes));
+        }
+    }
+}
+
+/// Returns the user towards whose quota a session or a share counts.
+fn user_of<'a>(
+    sessions: &'a BTreeMap<SessionId, Box<Session>>,
+    shares: &'a BTreeMap<ShareId, Share>,
+    id: SessionId,
+) -> Option<&'a str> {
+    sessions.get(&id).map(|session| &*session.profile.principal).or_else(|| shares.get(&id)?.user())
 }
 
 /// The queued bytes of a user that has a quota.
@@ -90,10 +106,7 @@ impl ShardState {
     /// Returns the use of the quota that a session or a share counts towards; `None` without a quota or a user.
     pub fn quota_use(&self, id: SessionId) -> Option<QuotaUse> {
         let quota = self.users.quota?;
-        let user = match self.sessions.get(&id) {
-            Some(session) => &session.profile.principal,
-            None => self.shares.get(&id)?.user()?,
-        };
+        let user = user_of(&self.sessions, &self.shares, id)?;
         Some(QuotaUse { used: self.users.get(user).queued_bytes, quota })
     }
 
@@ -106,9 +119,23 @@ impl ShardState {
 
     /// Applies [`Operation::LimitUsers`](super::Operation::LimitUsers). Queued messages stay.
     pub(super) fn limit_users(&mut self, quota: Option<u64>, rows: &mut dyn Rows) -> Outcome {
-        self.users.quota = quota;
+        self.set_user_quota(quota);
         rows.put(rows::key(b'x', &[]), rows::encode(&quota));
         Outcome::Done
+    }
+
+    /// Sets the quota, and counts the queued bytes anew. That visits each session, but only after a restore or a change of the configuration.
+    pub(super) fn set_user_quota(&mut self, quota: Option<u64>) {
+        self.users.quota = quota;
+        self.users.usage.retain(|_, usage| {
+            usage.queued_bytes = 0;
+            *usage != Usage::default()
+        });
+        let sessions = self.sessions.values().map(|session| (&*session.profile.principal, &session.inbox));
+        let shares = self.shares.values().filter_map(|share| Some((share.user()?, &share.inbox)));
+        for (user, inbox) in sessions.chain(shares).filter(|(_, inbox)| !inbox.is_empty()) {
+            self.users.update_bytes(user, |bytes| bytes + inbox.bytes());
+        }
     }
 
     /// Returns whether the quota of its user has room for another message of a session or a share. The leader reads retained messages
@@ -124,12 +151,8 @@ impl ShardState {
 
     /// Changes the queued bytes of the user of a session or a share, if there is one.
     pub(super) fn update_queued_bytes(&mut self, id: SessionId, change: impl FnOnce(u64) -> u64) {
-        let user = match self.sessions.get(&id) {
-            Some(session) => Some(&*session.profile.principal),
-            None => self.shares.get(&id).and_then(Share::user),
-        };
-        if let Some(user) = user {
-            self.users.update(user, |usage| usage.queued_bytes = change(usage.queued_bytes));
+        if let Some(user) = self.users.quota.and_then(|_| user_of(&self.sessions, &self.shares, id)) {
+            self.users.update_bytes(user, change);
         }
     }
 }

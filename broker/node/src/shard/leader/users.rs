@@ -23,6 +23,14 @@ impl UserQuota {
     pub(super) fn of(state: &ShardState) -> Self {
         Self { bytes: state.user_quota(), near: BTreeSet::new() }
     }
+
+    /// Returns the users that have come near the quota since the last call.
+    fn newly_near<'a>(&mut self, uses: impl Iterator<Item = (&'a str, QuotaUse)>) -> Vec<(&'a str, QuotaUse)> {
+        let mut near: Vec<_> = uses.filter(|(_, used)| used.is_near()).collect();
+        let former = std::mem::replace(&mut self.near, near.iter().map(|(user, _)| Box::from(*user)).collect());
+        near.retain(|(user, _)| !former.contains(*user));
+        near
+    }
 }
 
 impl Leader {
@@ -39,21 +47,32 @@ impl Leader {
 
     /// Logs the users that have come near the quota since the last call.
     pub(super) fn watch_users(&self, term: &mut Term, state: &ShardState) {
-        let mut former = std::mem::take(&mut term.user_quota.near);
-        for (user, QuotaUse { used, quota }) in state.quota_uses().filter(|(_, used)| used.is_near()) {
-            let user = former.take(user).unwrap_or_else(|| {
-                log_limited!(
-                    WARN,
-                    shard = self.shard.get(),
-                    user = cut(&user, NAME_BYTES),
-                    bytes = used,
-                    limit = quota,
-                    "the queues of a user are near the shard's part of sessions.maxQueuedBytesPerUser, above which they miss \
-                     messages; start their consumers, or raise the quota"
-                );
-                user.into()
-            });
-            term.user_quota.near.insert(user);
+        for (user, QuotaUse { used, quota }) in term.user_quota.newly_near(state.quota_uses()) {
+            log_limited!(
+                WARN,
+                shard = self.shard.get(),
+                user = cut(&user, NAME_BYTES),
+                bytes = used,
+                limit = quota,
+                "the queues of a user are near the shard's part of sessions.maxQueuedBytesPerUser, above which they miss \
+                 messages; start their consumers, or raise the quota"
+            );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_is_reported_once_each_time_it_reaches_three_quarters_of_the_quota() {
+        let mut quota = UserQuota::of(&ShardState::default());
+        let mut tick = |used: [u64; 2]| -> Vec<&str> {
+            let uses = ["a", "b"].into_iter().zip(used.map(|used| QuotaUse { used, quota: 100 }));
+            quota.newly_near(uses).into_iter().map(|(user, _)| user).collect()
+        };
+        let reported = [[74, 0], [75, 0], [90, 80], [10, 80], [75, 80]].map(|used| tick(used).concat());
+        assert_eq!(reported, ["", "a", "b", "", "a"]);
     }
 }
