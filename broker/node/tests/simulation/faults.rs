@@ -94,7 +94,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
         ballast::end(&mut world);
     }
     match plan.subject {
-        Some(Subject::FullQueues) => full_queues::demand_capacity(&mut world),
+        Some(Subject::FullQueues | Subject::FullQuotas) => full_queues::demand_capacity(&mut world),
         Some(Subject::SubscriptionLimit) => subscription_limit::end(&mut world),
         _ => {}
     }
@@ -125,7 +125,7 @@ fn prepare(world: &mut World, plan: &Plan) {
         ballast::begin(world);
     }
     match plan.subject {
-        Some(Subject::FullQueues) => full_queues::begin(world),
+        Some(Subject::FullQueues | Subject::FullQuotas) => full_queues::begin(world),
         Some(Subject::Timers) => timers::begin(world),
         Some(Subject::SubscriptionLimit) => subscription_limit::begin(world),
         Some(Subject::RetainedLimit | Subject::Recovery) | None => {}

@@ -1,6 +1,6 @@
 //! Queues that are full.
 //!
-//! In some seeds a queue takes few bytes, and further clients publish large messages. Each of their topics goes to one queue, so
+//! In some seeds a queue or a user takes few bytes, and further clients publish large messages. Each of their topics goes to one queue, so
 //! the answer to a PUBLISH tells whether that queue has the message. The small messages of the other clients never fill a queue.
 
 use std::time::Duration;
@@ -23,6 +23,9 @@ const PAYLOAD_BYTES: usize = 24 << 10;
 const CAPACITY: usize = 5;
 /// Value of `sessions.maxQueuedBytes`. It has room for more than 1,500 small messages.
 pub(crate) const QUEUE_BYTES: usize = CAPACITY * PAYLOAD_BYTES + PAYLOAD_BYTES / 2;
+/// The part of `sessions.maxQueuedBytesPerUser` in each shard. A backlog takes messages until it has seven eighths of it. Each client has
+/// its own user.
+pub(crate) const QUOTA_BYTES: usize = CAPACITY * PAYLOAD_BYTES * 8 / 7;
 /// Time for which receivers sleep during a probe. A slow disk commits all its messages in less.
 const SLEEP: Duration = Duration::from_secs(1);
 
@@ -45,6 +48,8 @@ const CLIENTS: [(Role, QoS); 8] = [
 
 /// Adds the clients, and tries their queues before the faults.
 pub(crate) fn begin(world: &mut World) {
+    // Only then do the leaders of the shards set the quota.
+    world.run_until("all nodes know the format level", |world| world.nodes().all(Node::is_format_level_current));
     for (role, qos) in CLIENTS {
         let client = world.add_client(role, qos);
         if let Some(topic) = role.large_topic() {

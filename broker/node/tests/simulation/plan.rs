@@ -71,6 +71,8 @@ pub(crate) struct Plan {
 pub(crate) enum Subject {
     /// Queues are small, and further clients fill theirs.
     FullQueues,
+    /// The same, but the quota of their users bounds the queues.
+    FullQuotas,
     /// Further clients have wills with a delay, and sessions and messages that expire.
     Timers,
     /// The limit of retained messages is small, and they are often refused.
@@ -123,7 +125,8 @@ impl Plan {
         let subject = match seed % 7 {
             1 => Some(Subject::RetainedLimit),
             2 if nodes == 3 => Some(Subject::Recovery),
-            4 => Some(Subject::FullQueues),
+            4 if seed % 13 < 6 => Some(Subject::FullQueues),
+            4 => Some(Subject::FullQuotas),
             5 => Some(Subject::Timers),
             6 if !has_ballast => Some(Subject::SubscriptionLimit),
             _ => None,

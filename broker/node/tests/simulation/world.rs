@@ -50,6 +50,9 @@ impl World {
         let mut config = Config::parse(&yaml).unwrap();
         match plan.subject {
             Some(Subject::FullQueues) => config.sessions.max_queued_bytes = full_queues::QUEUE_BYTES as u64,
+            Some(Subject::FullQuotas) => {
+                config.sessions.max_queued_bytes_per_user = Some(u64::from(SHARDS) * full_queues::QUOTA_BYTES as u64);
+            }
             Some(Subject::RetainedLimit) => config.mqtt.max_retained_bytes = retained_limit::LIMIT_BYTES,
             Some(Subject::SubscriptionLimit) => config.mqtt.max_buffered_bytes = subscription_limit::BUDGET_BYTES,
             Some(Subject::Timers | Subject::Recovery) | None => {}

@@ -33,8 +33,9 @@ impl Client {
     pub(super) fn connect(&mut self, machines: &[Machine]) {
         let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
         let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
-        // Below the present format level a node keeps fewer promises about refusals and late retained writes.
-        let needs_level = self.may_be_refused() || matches!(self.role, Role::Publisher | Role::Device);
+        // Below the present format level a node keeps fewer promises about refusals, late retained writes and the users of shares.
+        let needs_level =
+            self.may_be_refused() || matches!(self.role, Role::Publisher | Role::Device | Role::Consumer(_));
         if needs_level && !machines[node].node().is_some_and(Node::is_format_level_current) {
             return;
         }
@@ -72,7 +73,7 @@ impl Client {
         ConnectRequest {
             client_id: text(&self.id()),
             assigned: false,
-            principal: "someone".into(),
+            principal: self.id().into(),
             version: self.version,
             clean_start: self.clean_start,
             expiry,
