@@ -87,9 +87,9 @@ impl ShardState {
         profile.present = true;
         profile.expiry = claim.expiry;
         profile.offline_since = None;
-        self.will_bytes -= profile.will.as_ref().map_or(0, Will::bytes);
+        self.will_bytes -= profile.will.as_deref().map_or(0, Will::bytes);
         self.will_bytes += claim.will.as_ref().map_or(0, Will::bytes);
-        profile.will = claim.will;
+        profile.will = claim.will.map(Box::new);
         profile.limits = claim.limits;
         let answer = claimed(session, session.inbox.counters.missed);
         session.inbox.counters.missed = 0;
@@ -120,7 +120,7 @@ impl ShardState {
             durable: claim.expiry > 0,
             expiry: claim.expiry,
             offline_since: None,
-            will: claim.will,
+            will: claim.will.map(Box::new),
             limits: claim.limits,
             subscriptions: BTreeMap::new(),
             dup_below: InboxSeq::FIRST,

@@ -242,7 +242,7 @@ fn rows(samples: &mut Samples) {
         durable: false,
         expiry: 1054,
         offline_since: Some(1055),
-        will: Some(will()),
+        will: Some(Box::new(will())),
         limits: LIMITS,
         subscriptions: BTreeMap::from([
             ("a/+".into(), options(QoS::AtMostOnce)),

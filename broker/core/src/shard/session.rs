@@ -61,7 +61,7 @@ pub struct Profile {
     #[serde(with = "covey_types::zero_is_none")]
     pub offline_since: Option<u64>,
     /// Will of the last connection; `None` if there is none or it was published or discarded.
-    pub will: Option<Will>,
+    pub will: Option<Box<Will>>,
     /// Limits from the last claim.
     pub limits: Limits,
     /// Subscriptions by filter. Empty in the row from format level 4 on, where each has a row `u`.

@@ -253,12 +253,12 @@ impl ShardState {
     }
 
     /// Assigns a number to the will of a session and stores it for the leader. It stays charged.
-    fn queue_will(&mut self, will: Option<Will>, rows: &mut dyn Rows) {
+    fn queue_will(&mut self, will: Option<Box<Will>>, rows: &mut dyn Rows) {
         let Some(will) = will else { return };
         self.header.last_will += 1;
         let number = self.header.last_will;
         rows.put(rows::key(b'w', &[number]), rows::encode(&will));
-        self.wills.insert(number, will);
+        self.wills.insert(number, *will);
         self.effects.push(Effect::Will(number));
     }
 
@@ -270,7 +270,7 @@ impl ShardState {
         if let Some(expiry) = end.expiry.filter(|_| profile.expiry > 0) {
             profile.expiry = expiry;
         }
-        self.will_bytes -= dropped.as_ref().map_or(0, Will::bytes);
+        self.will_bytes -= dropped.as_deref().map_or(0, Will::bytes);
         self.leave(id, rows);
         self.remove_if_over(id, rows);
         Outcome::Done
@@ -290,7 +290,7 @@ impl ShardState {
             self.users.update(&profile.principal, |usage| usage.durable_sessions += 1);
         }
         self.subscription_bytes += profile.subscriptions.keys().map(|filter| subscription_bytes(filter)).sum::<u64>();
-        self.will_bytes += profile.will.as_ref().map_or(0, Will::bytes);
+        self.will_bytes += profile.will.as_deref().map_or(0, Will::bytes);
         self.session_bytes += profile.session_bytes();
         self.clients.insert(profile.client.clone(), id);
         self.timers.update(id, Some(&session));

@@ -9,22 +9,15 @@ use covey_codec::{MqttStr, Packet, ReasonCode};
 use super::close::{Closed, Ending};
 
 /// Topic names by alias, for one direction of one connection ([MQTT-3.3.2-7]).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Aliases {
-    /// Topic name of alias `i + 1` at index `i`; `None` if the alias is not set. At most `maximum` entries.
+    /// Topic name of alias `i + 1` at index `i`; `None` if the alias is not set.
     topics: Vec<Option<MqttStr>>,
     /// Bytes of the topic names.
     bytes: usize,
-    /// Topic Alias Maximum of CONNACK.
-    maximum: u16,
 }
 
 impl Aliases {
-    /// Creates an empty mapping for aliases from 1 to `maximum`.
-    pub(super) fn new(maximum: u16) -> Self {
-        Self { topics: Vec::new(), bytes: 0, maximum }
-    }
-
     /// Returns the bytes of memory that the aliases take.
     pub(super) fn bytes(&self) -> usize {
         self.bytes + size_of_val(self.topics.as_slice())
@@ -38,17 +31,15 @@ impl Aliases {
         known.map_or(0, MqttStr::len)
     }
 
-    /// Returns the topic of a PUBLISH. A PUBLISH with both a topic and an alias sets the alias.
+    /// Returns the topic of a PUBLISH with an alias. One that also has a topic sets the alias. `maximum` is the Topic Alias Maximum of
+    /// CONNACK.
     ///
     /// # Errors
     /// Fails if the alias is 0, exceeds the maximum, or is used without having been set.
-    pub(super) fn resolve(&mut self, topic: MqttStr, alias: Option<u16>) -> Result<MqttStr, Ending> {
-        let Some(alias) = alias else {
-            return Ok(topic);
-        };
+    pub(super) fn resolve(&mut self, topic: MqttStr, alias: u16, maximum: u16) -> Result<MqttStr, Ending> {
         let invalid =
             || Ending::told(Closed::ProtocolError, ReasonCode::TopicAliasInvalid, "topic alias is out of range");
-        if alias > self.maximum {
+        if alias > maximum {
             return Err(invalid());
         }
         let index = usize::from(alias).checked_sub(1).ok_or_else(invalid)?;

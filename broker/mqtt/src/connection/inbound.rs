@@ -60,7 +60,12 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     fn on_publish(&mut self, publish: Publish, size: usize) -> Result<(), Ending> {
         let Publish { qos, retain, packet_id, mut properties, payload, topic, dup } = publish;
-        let topic = self.aliases.resolve(topic, properties.topic_alias.take())?;
+        let topic = match properties.topic_alias.take() {
+            Some(alias) => {
+                self.aliases.get_or_insert_default().resolve(topic, alias, self.context.limits.topic_alias_maximum)?
+            }
+            None => topic,
+        };
         if let Some(packet_id) = packet_id {
             match self.packet_ids.publish(packet_id, qos, dup, self.version)? {
                 Admission::Begin => self.check_receive_maximum()?,

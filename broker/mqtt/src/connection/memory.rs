@@ -118,7 +118,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// # Errors
     /// Ends a connection that is behind while the budget is exhausted.
     pub(super) fn charge_memory(&mut self) -> Result<(), Ending> {
-        self.memory.records.set(self.aliases.bytes());
+        self.memory.records.set(self.aliases.as_ref().map_or(0, |aliases| aliases.bytes()));
         // A write also stalls when the task has used up its turn.
         self.memory.backlog.set_blocked(self.output.stalled().is_some() && has_budget_remaining());
         let is_behind = self.is_behind();

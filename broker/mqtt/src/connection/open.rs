@@ -123,8 +123,8 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     pub(super) output: Output,
     /// Replies that the session has not finished.
     pub(super) replies: Replies,
-    /// Topic aliases set by the client.
-    pub(super) aliases: Aliases,
+    /// Topic aliases set by the client; `None` until it uses one.
+    pub(super) aliases: Option<Box<Aliases>>,
     /// Topic aliases set towards the client; `None` if it accepts none.
     pub(super) sent_aliases: Option<Box<SentAliases>>,
     /// Packet identifiers in use by the client.
@@ -196,7 +196,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         info!(user = parts.principal.name(), "connection opened");
         let filters = Filters::resumed(parts.filters);
         Box::new(Self {
-            aliases: Aliases::new(context.limits.topic_alias_maximum),
+            aliases: None,
             sent_aliases: SentAliases::new(parts.accepts.topic_alias_maximum),
             pace: Pace::new(&context, parts.principal.name(), parts.peer, parts.seat),
             context,
@@ -440,7 +440,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
             let Some((packet, size)) = self.input.decode()? else { return Ok(false) };
             // The broker holds and stores the whole topic, so it counts in the bounds and rates.
-            let omitted = self.aliases.omitted_bytes(&packet);
+            let omitted = self.aliases.as_ref().map_or(0, |aliases| aliases.omitted_bytes(&packet));
             let size = size + omitted;
             self.keep_alive.touch(began);
             self.context.observer.received(&packet);

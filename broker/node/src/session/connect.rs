@@ -1,9 +1,10 @@
 //! CONNECT: a session is claimed in its shard and registered on this node.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use covey_codec::ReasonCode;
+use covey_codec::topic::is_shared;
 use covey_contract::log_limited;
 use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::shard::{Claim, Claimed, End, Operation, Outcome, Will};
@@ -20,7 +21,6 @@ use super::context::SessionContext;
 use super::inflight::Inflight;
 use super::local::{LocalSession, SessionState};
 use super::node_session::NodeSession;
-use super::shares::Shares;
 use super::unanswered::Unanswered;
 use crate::clock::whole_seconds;
 use crate::publish::{WillAuthor, message};
@@ -206,18 +206,15 @@ impl NodeSessions {
             epoch,
             connection,
             version: request.version,
+            receive_maximum: request.receive_maximum,
             has_will: request.will.is_some(),
             events,
             state: Mutex::new(state),
             taken: Notify::new(),
-            shares: Mutex::new(Shares::new(
-                request.receive_maximum,
-                &claimed.filters,
-                claimed.owner,
-                backlog.records(),
-            )),
+            shares: OnceLock::new(),
             backlog,
         });
+        claimed.filters.iter().filter(|filter| is_shared(filter)).for_each(|share| local.shares().join(share));
         context.registry.insert(local.clone());
         if !context.lease.is_valid(epoch) && context.lease.epoch() != Some(epoch) {
             context.registry.evict(&local, Close::Fenced);

@@ -1,6 +1,6 @@
 //! A session whose connection is on this node.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use covey_codec::{MqttStr, ProtocolVersion, QoS};
@@ -9,7 +9,7 @@ use covey_mqtt::budget::{Backlog, Room};
 use covey_mqtt::events;
 use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::{ConnectionId, NodeEpoch, OwnerEpoch};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -41,6 +41,8 @@ pub(super) struct LocalSession {
     pub(super) connection: ConnectionId,
     /// MQTT version of the connection.
     pub(super) version: ProtocolVersion,
+    /// Receive Maximum of the client.
+    pub(super) receive_maximum: u16,
     /// Whether the claim had a will.
     pub(super) has_will: bool,
     /// Events for the connection.
@@ -52,8 +54,8 @@ pub(super) struct LocalSession {
     /// Notified when the client of a transient session has taken a message or removed a subscription, and at the end of the
     /// connection.
     pub(super) taken: Notify,
-    /// Shared subscriptions, and their deliveries to the client.
-    pub(super) shares: Mutex<Shares>,
+    /// Shared subscriptions, and their deliveries to the client. Most clients have none, so [`Self::shares`] creates it.
+    pub(super) shares: OnceLock<Box<Mutex<Shares>>>,
 }
 
 /// A connected client that was asked for its subscriptions.
@@ -78,6 +80,17 @@ impl LocalSession {
     /// Returns whether the session is durable.
     pub(super) fn is_durable(&self) -> bool {
         matches!(&*self.state.lock(), SessionState::Durable(_))
+    }
+
+    /// Locks the shares of the connection.
+    pub(super) fn shares(&self) -> MutexGuard<'_, Shares> {
+        let new = || Box::new(Mutex::new(Shares::new(self.receive_maximum, self.owner, self.backlog.records())));
+        self.shares.get_or_init(new).lock()
+    }
+
+    /// Does the same; `None` while the connection is open and has had nothing to do with a share.
+    pub(super) fn used_shares(&self) -> Option<MutexGuard<'_, Shares>> {
+        self.shares.get().map(|shares| shares.lock())
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
@@ -186,5 +199,19 @@ impl LocalSession {
     /// Asks the connection to close; only the first call has an effect.
     pub(super) fn close(&self, why: Close) {
         self.events.close(why);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::publish_queue::PublishQueue;
+    use super::*;
+
+    /// The bounds are size classes of jemalloc, less the counts of an `Arc` (docs/performance.md, memory of an idle connection).
+    #[test]
+    fn the_allocations_of_an_idle_connection_keep_their_size_classes() {
+        let sizes =
+            [size_of::<LocalSession>(), size_of::<Mutex<PublishQueue>>(), size_of::<covey_core::shard::Session>()];
+        assert!(sizes.iter().zip([384 - 16, 128 - 16, 320]).all(|(size, most)| *size <= most), "{sizes:?}");
     }
 }

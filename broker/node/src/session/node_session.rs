@@ -203,8 +203,8 @@ impl Session for NodeSession {
         // The standard forbids that a QoS 2 delivery moves to another member ([MQTT-4.8.2-4], [MQTT-4.8.2-5]).
         for wanted in subscriptions.iter_mut().filter(|wanted| is_shared(&wanted.filter)) {
             wanted.qos = wanted.qos.min(QoS::AtLeastOnce);
+            self.local.shares().request(&wanted.filter);
         }
-        self.local.shares.lock().request(&subscriptions);
         let codes = if self.local.is_durable() {
             self.subscribe_durable(&subscriptions)
         } else {
@@ -284,7 +284,7 @@ impl Session for NodeSession {
 
     fn withhold(&self, packet_id: PacketId) {
         // The leader of a share learns nothing: the message stays with this member until it has left.
-        let shared = self.local.shares.lock().withhold(packet_id);
+        let shared = self.local.used_shares().and_then(|mut shares| shares.withhold(packet_id));
         match shared {
             Some(message) => self.context.close_left_if_done(&self.local, &message.share),
             None => self.acknowledge(packet_id),
@@ -318,7 +318,7 @@ impl Session for NodeSession {
         let is_owner = self.context.registry.remove(local);
         {
             let mut queue = self.queue.lock();
-            (queue.retaining.has_disconnected, queue.has_ended_as_owner) = (Some(ended.drop_will), is_owner);
+            (queue.retaining().has_disconnected, queue.has_ended_as_owner) = (Some(ended.drop_will), is_owner);
         }
         local.taken.notify_waiters();
         if !is_owner {

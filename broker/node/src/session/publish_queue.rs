@@ -44,8 +44,8 @@ pub(super) struct PublishQueue {
     routing: Option<CancellationToken>,
     /// The last SUBSCRIBE; `None` before the first one.
     subscribed: Option<Subscribing>,
-    /// Retained publishes that have left the queue and have no answer.
-    pub(super) retaining: Retaining,
+    /// `None` until [`Self::retaining`] is called. Many clients never publish through the queue.
+    retaining: Option<Box<Retaining>>,
     /// True if the connection has ended while it still held the session.
     pub(super) has_ended_as_owner: bool,
 }
@@ -143,6 +143,11 @@ pub(super) enum Routed {
 pub(super) struct Overfull;
 
 impl PublishQueue {
+    /// Returns the retained publishes that have left the queue and have no answer.
+    pub(super) fn retaining(&mut self) -> &mut Retaining {
+        self.retaining.get_or_insert_default()
+    }
+
     /// Returns whether a publish must wait for those before it.
     pub(super) fn is_busy(&self) -> bool {
         self.routing.is_some()

@@ -111,7 +111,7 @@ impl NodeSession {
     /// Returns whether a retained message must not be stored before the running commits are done: a shard may hold one of them up, or the
     /// former message of its topic is among them and may be [refused](super::retaining::Retaining::refused).
     fn depends_on_qos2(&self, publish: &QueuedPublish, commits: &Commits) -> bool {
-        let may_refuse = || self.queue.lock().retaining.may_refuse(&publish.message.topic);
+        let may_refuse = || self.queue.lock().retaining().may_refuse(&publish.message.topic);
         publish.message.retain && (commits.has_unreserved || may_refuse())
     }
 
@@ -166,18 +166,18 @@ impl NodeSession {
     /// Returns `false` if the connection breaks while receipts are missing. The client may have published a newer message
     /// elsewhere by now, and its will is due. Also returns `false` for a topic that is [refused](super::retaining::Retaining::refused).
     async fn until_storable(&self, topic: &str, commits: &mut Commits) -> Option<bool> {
-        if self.queue.lock().retaining.refused.contains(topic) {
+        if self.queue.lock().retaining().refused.contains(topic) {
             return Some(false);
         }
         // After the end it is stored as soon as possible, since the publishes of the next connection should follow it.
-        while self.queue.lock().retaining.is_storing(topic) {
+        while self.queue.lock().retaining().is_storing(topic) {
             tokio::select! {
                 biased;
                 _ = self.until_ended() => break,
                 committed = commits.running.next() => self.route_committed(committed??, commits).await?,
             }
         }
-        let receipts = self.queue.lock().retaining.receipts(topic);
+        let receipts = self.queue.lock().retaining().receipts(topic);
         let Some(mut receipts) = receipts else { return Some(true) };
         loop {
             tokio::select! {
@@ -188,7 +188,7 @@ impl NodeSession {
                 Some(committed) = commits.running.next() => self.route_committed(committed?, commits).await?,
             }
             // Routing can wait for the lease. Receipts that have come since do not show that they came before the end.
-            if self.queue.lock().retaining.has_disconnected == Some(false) {
+            if self.queue.lock().retaining().has_disconnected == Some(false) {
                 return Some(false);
             }
         }
@@ -220,7 +220,7 @@ impl NodeSession {
     async fn until_ended(&self) -> bool {
         loop {
             let taken = self.local.taken.notified();
-            if let Some(has_disconnected) = self.queue.lock().retaining.has_disconnected {
+            if let Some(has_disconnected) = self.queue.lock().retaining().has_disconnected {
                 return has_disconnected;
             }
             taken.await;
@@ -259,7 +259,9 @@ impl NodeSession {
                             Some(fill) => fill,
                             // The connection has ended. New subscribers will get a message that is being stored, so present ones have to
                             // get it too, and behind the publishes before it.
-                            None if fill != Fill::Stored && self.queue.lock().retaining.has_unrouted() => Fill::Stored,
+                            None if fill != Fill::Stored && self.queue.lock().retaining().has_unrouted() => {
+                                Fill::Stored
+                            }
                             None => return None,
                         };
                     }
@@ -328,7 +330,7 @@ impl NodeSession {
                 attempt = session.on_stored(write.outcome().await?, &mut publication)?.and(attempt);
             }
             if publication.retain && is_retried && matches!(attempt, Err(Routed::Refused)) {
-                session.queue.lock().retaining.refused.insert(publication.topic.clone());
+                session.queue.lock().retaining().refused.insert(publication.topic.clone());
             }
             let publish = attempt.map(|attempt| (publication, attempt, retaining));
             Some(Committed { publish, routed, permit, fill, charged })
@@ -395,7 +397,7 @@ impl NodeSession {
     /// Decides on the live copies of a publish that was not stored, because a later connection of its client has written to the topic.
     fn on_fenced(&self, publication: &mut Publication) -> Option<Result<(), Routed>> {
         // Subscribers are owed what came before a DISCONNECT, unless a repetition with its key may still be refused.
-        if self.queue.lock().retaining.has_disconnected == Some(true) && publication.once.is_none() {
+        if self.queue.lock().retaining().has_disconnected == Some(true) && publication.once.is_none() {
             publication.retained_index = Some(OLDEST_INDEX);
             return Some(Ok(()));
         }

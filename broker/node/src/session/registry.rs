@@ -340,7 +340,7 @@ impl DeliverySink for Registry {
     fn on_shared(&self, delivery: &SharedDelivery) -> Vec<InboxSeq> {
         // A connection that has ended leaves its messages to other members.
         let Some(session) = self.find(&delivery.client, delivery.owner) else { return Vec::new() };
-        let taken = session.shares.lock().take(delivery);
+        let taken = session.shares().take(delivery);
         let Ok((events, unreadable)) = taken else {
             session.close(Close::QueueFull);
             return Vec::new();

@@ -77,7 +77,8 @@ impl RetainingGuard {
     /// Notes a publish that is about to be stored, and whether its client sends it again after a refusal.
     pub(super) fn new(queue: &Arc<Mutex<PublishQueue>>, topic: &str, is_retried: bool) -> Self {
         let topic = Arc::<str>::from(topic);
-        let retaining = &mut queue.lock().retaining;
+        let mut locked = queue.lock();
+        let retaining = locked.retaining();
         retaining.last += 1;
         retaining.unrouted += 1;
         retaining.topics.insert(topic.clone(), Last { number: retaining.last, receipts: None, is_retried });
@@ -87,7 +88,8 @@ impl RetainingGuard {
     /// Notes that the publish is routed, and returns its receipts.
     pub(super) fn share(&mut self, pending: PendingAck) -> Receipts {
         let receipts = pending.outcome().boxed().shared();
-        let retaining = &mut self.queue.lock().retaining;
+        let mut queue = self.queue.lock();
+        let retaining = queue.retaining();
         retaining.unrouted -= usize::from(!std::mem::replace(&mut self.is_routed, true));
         if let Some(last) = retaining.topics.get_mut(&self.topic).filter(|last| last.number == self.number) {
             last.receipts = Some(receipts.clone());
@@ -98,7 +100,8 @@ impl RetainingGuard {
 
 impl Drop for RetainingGuard {
     fn drop(&mut self) {
-        let Retaining { topics, unrouted, .. } = &mut self.queue.lock().retaining;
+        let mut queue = self.queue.lock();
+        let Retaining { topics, unrouted, .. } = queue.retaining();
         *unrouted -= usize::from(!self.is_routed);
         if topics.get(&self.topic).is_some_and(|last| last.number == self.number) {
             topics.remove(&self.topic);
@@ -115,9 +118,9 @@ mod tests {
         let queue = Arc::default();
         let [mut routed, waiting, refused] = [(); 3].map(|()| RetainingGuard::new(&queue, "a", false));
         drop((routed.share(PendingAck::default()), refused, routed));
-        assert!(queue.lock().retaining.has_unrouted());
+        assert!(queue.lock().retaining().has_unrouted());
         drop(waiting);
-        assert!(!queue.lock().retaining.has_unrouted());
+        assert!(!queue.lock().retaining().has_unrouted());
     }
 
     #[test]
@@ -125,12 +128,12 @@ mod tests {
         let queue = Arc::default();
         let mut first = RetainingGuard::new(&queue, "a", false);
         drop(first.share(PendingAck::default()));
-        assert!(queue.lock().retaining.receipts("a").is_some());
+        assert!(queue.lock().retaining().receipts("a").is_some());
         let second = RetainingGuard::new(&queue, "a", false);
         drop(first);
-        assert!(queue.lock().retaining.is_storing("a"));
+        assert!(queue.lock().retaining().is_storing("a"));
         drop(second);
-        assert!(!queue.lock().retaining.is_storing("a"));
+        assert!(!queue.lock().retaining().is_storing("a"));
     }
 
     #[test]
@@ -138,6 +141,6 @@ mod tests {
         let queue = Arc::default();
         let [mut first, _second] = [(); 2].map(|()| RetainingGuard::new(&queue, "a", false));
         drop((first.share(PendingAck::default()), first));
-        assert!(queue.lock().retaining.is_storing("a"));
+        assert!(queue.lock().retaining().is_storing("a"));
     }
 }

@@ -82,12 +82,12 @@ pub(super) struct SharedMessage {
 }
 
 impl Shares {
-    /// Returns the shares of a session with these subscriptions, for a client with this Receive Maximum.
-    pub(super) fn new(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch, records: Records) -> Self {
+    /// Returns the shares of a connection that has joined none, for a client with this Receive Maximum.
+    pub(super) fn new(receive_maximum: u16, owner: OwnerEpoch, records: Records) -> Self {
         // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
         let next = owner.get().wrapping_mul(PACKET_STEP);
         let (joined, left, requested, unacknowledged) = Default::default();
-        let mut shares = Self {
+        Self {
             receive_maximum,
             joined,
             left,
@@ -97,16 +97,12 @@ impl Shares {
             is_closed: false,
             text_bytes: 0,
             records,
-        };
-        filters.iter().filter(|filter| is_shared(filter)).for_each(|share| shares.join(share));
-        shares
+        }
     }
 
-    /// Notes the shares of a SUBSCRIBE that has arrived.
-    pub(super) fn request(&mut self, wanted: &[Subscription]) {
-        for wanted in wanted.iter().filter(|wanted| is_shared(&wanted.filter)) {
-            *self.requested.entry(wanted.filter.clone()).or_default() += 1;
-        }
+    /// Notes a share of a SUBSCRIBE that has arrived.
+    pub(super) fn request(&mut self, share: &MqttStr) {
+        *self.requested.entry(share.clone()).or_default() += 1;
     }
 
     /// Undoes [`request`](Self::request).
@@ -120,7 +116,8 @@ impl Shares {
         }
     }
 
-    fn join(&mut self, share: &str) {
+    /// Notes a share as joined.
+    pub(super) fn join(&mut self, share: &str) {
         self.forget_left(share);
         if self.joined.insert(share.into()) {
             self.set_text_bytes(self.text_bytes + TEXT_COPIES * share.len());
@@ -211,10 +208,7 @@ impl Shares {
 impl SessionContext {
     /// Takes messages of all shares of the session for its connection.
     pub(super) fn open_shares(&self, local: &LocalSession) {
-        let shares = local.shares.lock();
-        if shares.is_closed {
-            return;
-        }
+        let Some(shares) = local.used_shares().filter(|shares| !shares.is_closed) else { return };
         for share in &shares.joined {
             self.shard_client_of(share).open_member(share, &local.client, local.owner, shares.window());
         }
@@ -223,14 +217,14 @@ impl SessionContext {
     /// Ends the connection's part in all shares. A durable session stays a member.
     pub(super) fn close_shares(&self, local: &LocalSession) {
         let (joined, left) = {
-            let mut shares = local.shares.lock();
+            let mut shares = local.shares();
             shares.is_closed = true;
             // They stay noted for an UNSUBSCRIBE that is still running.
             (shares.joined.clone(), shares.left.clone())
         };
         for share in left.keys() {
             // Also if a SUBSCRIBE that is still running has joined it again since.
-            local.shares.lock().forget_left(share);
+            local.shares().forget_left(share);
             self.shard_client_of(share).close_member(share, &local.client, local.owner);
         }
         for share in joined {
@@ -245,7 +239,7 @@ impl SessionContext {
 
     /// Ends the connection's part in a share, if the client has left it. Its unacknowledged messages go to other members.
     pub(super) fn close_left(&self, local: &LocalSession, share: &str) {
-        let mut shares = local.shares.lock();
+        let Some(mut shares) = local.used_shares() else { return };
         if shares.forget_left(share) {
             self.shard_client_of(share).close_member(share, &local.client, local.owner);
         }
@@ -254,7 +248,7 @@ impl SessionContext {
     /// Does the same only if the leader has answered, and the client has no unacknowledged message of the share.
     pub(super) fn close_left_if_done(&self, local: &LocalSession, share: &str) {
         let is_done = {
-            let shares = local.shares.lock();
+            let shares = local.shares();
             shares.left.get(share).is_some_and(|left| left.is_answered)
                 && shares.unacknowledged.values().all(|message| *message.share != *share)
         };
@@ -265,7 +259,7 @@ impl SessionContext {
 
     /// Notes that the leader of a share that was left hands out no more messages to the connection.
     fn confirm_left(&self, local: &LocalSession, share: &str) {
-        if let Some(left) = local.shares.lock().left.get_mut(share) {
+        if let Some(left) = local.shares().left.get_mut(share) {
             left.is_answered = true;
         }
         self.close_left_if_done(local, share);
@@ -274,7 +268,7 @@ impl SessionContext {
     /// Tells the shards of shares that the client has acknowledged their messages. Ignores other packet ids.
     pub(super) fn acknowledge_shared(&self, local: &LocalSession, packet_ids: &[PacketId]) {
         // Locked until all are sent. An UNSUBSCRIBE could otherwise close the member first, and the leader would hand them out again.
-        let mut shares = local.shares.lock();
+        let Some(mut shares) = local.used_shares() else { return };
         let messages: Vec<_> = packet_ids.iter().filter_map(|packet| shares.acknowledge(*packet)).collect();
         for SharedMessage { share, number, sequence } in &messages {
             self.shard_client_of(share).acknowledge_shared(share, *number, &local.client, local.owner, *sequence);
@@ -289,7 +283,9 @@ impl SessionContext {
 impl NodeSession {
     /// Joins the shares among the subscriptions that the session has admitted, and sets their codes for the SUBACK.
     pub(super) async fn join_shares(&self, wanted: &[Subscription], codes: &mut [ReasonCode]) {
-        self.local.shares.lock().end_request(wanted);
+        if let Some(mut shares) = self.local.used_shares() {
+            shares.end_request(wanted);
+        }
         let admitted = wanted.iter().zip(codes).filter(|(wanted, code)| is_shared(&wanted.filter) && !code.is_error());
         let admitted: Vec<_> = admitted.collect();
         // A packet can repeat a share thousands of times. Each part of it joins once, with the options that would replace the others.
@@ -312,11 +308,11 @@ impl NodeSession {
         let shard = self.context.shard_client_of(&share);
         shard.membership_window().relieved().await;
         // The member would keep a withheld message until its connection ends.
-        if local.shares.lock().left.get(&share).is_some_and(|left| left.has_withheld) {
+        if local.shares().left.get(&share).is_some_and(|left| left.has_withheld) {
             self.context.close_left(local, &share);
         }
         // Noted first: a connection that ends meanwhile leaves the share after it has joined it.
-        local.shares.lock().join(&share);
+        local.shares().join(&share);
         let join = Join {
             share: share.clone(),
             client: local.client.clone(),
@@ -333,7 +329,7 @@ impl NodeSession {
         let joined = shard.call(join).await;
         let code = granted(joined, 1).await.first().copied().unwrap_or(ReasonCode::UnspecifiedError);
         if code == ReasonCode::QuotaExceeded {
-            local.shares.lock().leave(&share);
+            local.shares().leave(&share);
             self.context.confirm_left(local, &share);
             OptionFuture::from(self.remove_refused(&wanted.filter)).await;
         }
@@ -345,7 +341,7 @@ impl NodeSession {
     fn remove_refused(&self, share: &MqttStr) -> Option<BoxFuture<'static, Vec<bool>>> {
         let is_durable = self.local.is_durable();
         // Locked until the operation is sent, so that it precedes the next SUBSCRIBE and the end of the connection.
-        let shares = self.local.shares.lock();
+        let shares = self.local.shares();
         (is_durable && !shares.is_closed && !shares.requested.contains_key(share))
             .then(|| self.unsubscribe_durable(&[share.as_str().into()]))
     }
@@ -354,13 +350,13 @@ impl NodeSession {
     pub(super) async fn leave_shares(&self, filters: &[Box<str>]) -> Vec<bool> {
         let local = &self.local;
         let leaves = filters.iter().map(|filter| async move {
-            if !local.shares.lock().joined.contains(filter) {
+            if !local.used_shares().is_some_and(|shares| shares.joined.contains(filter)) {
                 return false;
             }
             let shard = self.context.shard_client_of(filter);
             shard.membership_window().relieved().await;
             // The packet may repeat the filter.
-            if !local.shares.lock().leave(filter) {
+            if !local.shares().leave(filter) {
                 return false;
             }
             let (share, client, owner) = (filter.clone(), local.client.clone(), local.owner);
@@ -387,7 +383,11 @@ mod tests {
     use super::*;
 
     fn new_shares(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch) -> Shares {
-        Shares::new(receive_maximum, filters, owner, Backlog::new(Budget::new(0)).records())
+        let mut shares = Shares::new(receive_maximum, owner, Backlog::new(Budget::new(0)).records());
+        for share in filters {
+            shares.join(share);
+        }
+        shares
     }
 
     fn messages(count: u64) -> SharedDelivery {
@@ -423,7 +423,8 @@ mod tests {
     fn the_text_of_a_share_is_charged_while_it_is_joined_or_has_unacknowledged_messages() {
         let (backlog, share) =
             (Backlog::new(Budget::new(0)), Box::<str>::from(format!("$share/{}/a", "g".repeat(60_000))));
-        let mut shares = Shares::new(10, std::slice::from_ref(&share), OwnerEpoch::FIRST, backlog.records());
+        let mut shares = Shares::new(10, OwnerEpoch::FIRST, backlog.records());
+        shares.join(&share);
         let copies = || backlog.node().used().div_ceil(share.len());
         assert_eq!(copies(), TEXT_COPIES);
         shares.take(&SharedDelivery { share: share.clone(), ..messages(10) }).unwrap();

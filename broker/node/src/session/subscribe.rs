@@ -61,7 +61,7 @@ impl NodeSession {
     async fn until_given_up(&self) {
         loop {
             let taken = self.local.taken.notified();
-            if self.local.shares.lock().is_closed() {
+            if self.local.used_shares().is_some_and(|shares| shares.is_closed()) {
                 break;
             }
             taken.await;

@@ -69,7 +69,7 @@ fn a_takeover_ends_a_session_that_was_resumed_with_an_expiry_of_0() {
     for (level, ends) in [(REPEATED_QOS2 - 1, false), (REPEATED_QOS2, true)] {
         let (mut shard, _) = with_will(60, 30);
         shard.apply(Operation::Upgrade { level });
-        let will = shard.state.session_of("c").unwrap().1.profile.will.clone();
+        let will = shard.state.session_of("c").unwrap().1.profile.will.as_deref().cloned();
         let Operation::Claim(last) = claim("c", 0, 2) else { unreachable!() };
         let answer = shard.apply(Operation::Claim(Claim { will, ..last }));
         assert!(matches!(answer, Outcome::Claimed(Claimed { present: true, .. })), "{answer:?}");

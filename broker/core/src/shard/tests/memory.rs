@@ -58,7 +58,7 @@ fn the_size_of_the_rows_is_not_underestimated_and_falls_with_the_queue() {
 fn expect_wills(shard: &mut Shard, operation: Operation, expected: u64) {
     shard.apply(operation);
     for state in [&shard.state, &ShardState::restore(shard.rows.clone()).unwrap()] {
-        let of_sessions = state.sessions().filter_map(|(_, session)| session.profile.will.as_ref());
+        let of_sessions = state.sessions().filter_map(|(_, session)| session.profile.will.as_deref());
         let counted: Vec<u64> = of_sessions.chain(state.wills().map(|(_, will)| will)).map(Will::bytes).collect();
         let expected = expected + Will::FIXED_BYTES * counted.len() as u64;
         assert_eq!((state.will_bytes(), counted.iter().sum()), (expected, expected));

@@ -11,16 +11,23 @@ use tokio::time::{Instant, sleep, timeout};
 use super::client::{Client, connect, publish, subscribe, text, unsubscribe};
 use super::counts::Count;
 use super::deliver::delivery;
-use super::fake::Call;
+use super::fake::{Call, FakeSession, Node, Rules};
 use super::{Bench, SECOND, V5, limits};
 use crate::budget::Charge;
-use crate::connection::{Closed, Limits};
+use crate::connection::{Closed, Connection, Limits};
 use crate::session::Event;
 
 const LARGE: usize = 100_000;
 
 fn bench() -> Bench {
     Bench::with(Limits { max_packet_size: 256 << 10, held_bytes_max: 1 << 20, receive_maximum: 64, ..limits() })
+}
+
+/// 768 bytes are a size class of jemalloc (docs/performance.md, memory of an idle connection). A session of the node has three pointers.
+#[test]
+fn a_connection_keeps_its_size_class() {
+    let size = size_of::<Connection<Node, Rules>>() - size_of::<FakeSession>() + 3 * size_of::<usize>();
+    assert!(size <= 768, "{size}");
 }
 
 /// Charges the budget of the node this many times, and a byte more.

@@ -364,7 +364,7 @@ impl Leader {
         if adds_session && !self.has_room_for_session(state, claim) {
             return None;
         }
-        let former_will = former.and_then(|former| former.will.as_ref()).map_or(0, Will::bytes);
+        let former_will = former.and_then(|former| former.will.as_deref()).map_or(0, Will::bytes);
         let counted = match &claim.will {
             Some(will) => term.limits.wills.admit(&self.memory, state.will_bytes(), will.bytes(), former_will)?,
             None => WillBytes::default(),
