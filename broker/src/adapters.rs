@@ -199,6 +199,10 @@ impl connection::Observer for MetricsObserver {
         self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::NoRoom).inc();
     }
 
+    fn dropped_outdated(&self) {
+        self.0.messages.dropped.get(QoS::AtMostOnce).get(DropReason::Outdated).inc();
+    }
+
     fn dropped_expired(&self, qos: QoS) {
         self.0.messages.dropped.get(qos).get(DropReason::Expired).inc();
     }

@@ -276,7 +276,7 @@ impl Backlog {
         fits.then(|| self.take(bytes, true))
     }
 
-    /// Notes whether the connection waits for its client to read.
+    /// Notes whether the connection waits for its client to read, or to acknowledge.
     pub(crate) fn set_blocked(&self, is_blocked: bool) {
         self.0.is_blocked.store(is_blocked, Relaxed);
     }

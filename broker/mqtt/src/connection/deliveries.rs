@@ -11,7 +11,7 @@ use covey_codec::{PacketId, QoS};
 use tokio::sync::oneshot;
 
 use super::close::Ending;
-use crate::session::Delivery;
+use crate::session::{Delivery, Message};
 
 /// Most unanswered flushes. A session has one, and one for each of its 64 shares. Each further join or leader can add one.
 const MAX_FLUSHES: usize = 128;
@@ -33,6 +33,30 @@ pub(super) enum Outgoing {
     Flush(oneshot::Sender<()>),
 }
 
+impl Outgoing {
+    fn message(&self) -> Option<&Message> {
+        match self {
+            Self::Delivery(delivery) => Some(&delivery.message),
+            Self::Flush(_) => None,
+        }
+    }
+
+    fn qos0_message(&self) -> Option<&Message> {
+        self.message().filter(|message| message.qos == QoS::AtMostOnce)
+    }
+}
+
+/// Result of [`Deliveries::admit`].
+#[derive(Debug)]
+pub(super) enum Admitted {
+    /// It may be sent now.
+    Now(Outgoing),
+    /// It is kept.
+    Later,
+    /// It is kept, and an older QoS 0 message of its topic is dropped.
+    Instead,
+}
+
 /// Deliveries above QoS 0 whose last acknowledgement is missing, and those that wait until the client may receive more.
 ///
 /// The session's own messages and those of each shared subscription come from several shards, and each of them keeps to the
@@ -43,6 +67,8 @@ pub(super) struct Deliveries {
     stages: BTreeMap<PacketId, Stage>,
     /// Deliveries that were not sent, and the flushes behind them, oldest first.
     waiting: VecDeque<Outgoing>,
+    /// Number of the QoS 0 messages in `waiting`. They are directly behind a retained copy of their topic.
+    held_qos0: u32,
     /// Flushes, each with the bytes of the output that have to be written first.
     flushes: Vec<(usize, oneshot::Sender<()>)>,
     /// Receive Maximum of the client ([MQTT-3.3.4-9]).
@@ -53,22 +79,58 @@ pub(super) struct Deliveries {
 
 impl Deliveries {
     pub(super) fn new(receive_maximum: u16, is_resumed: bool) -> Self {
-        Self { stages: BTreeMap::new(), waiting: VecDeque::new(), flushes: Vec::new(), receive_maximum, is_resumed }
+        let (stages, waiting, held_qos0, flushes) = Default::default();
+        Self { stages, waiting, held_qos0, flushes, receive_maximum, is_resumed }
     }
 
-    /// Returns its argument if that may be sent now. Otherwise it is kept for [`next`](Self::next).
-    pub(super) fn admit(&mut self, outgoing: Outgoing) -> Option<Outgoing> {
-        let is_qos0 = matches!(&outgoing, Outgoing::Delivery(delivery) if delivery.message.qos == QoS::AtMostOnce);
-        if is_qos0 || (self.waiting.is_empty() && self.has_room_for(&outgoing)) {
-            return Some(outgoing);
+    /// Decides whether something may be sent now. Otherwise it is kept for [`next`](Self::next).
+    pub(super) fn admit(&mut self, outgoing: Outgoing) -> Admitted {
+        if let Some(message) = outgoing.qos0_message() {
+            return match self.predecessor(message) {
+                Some(position) => self.hold_behind(position, outgoing),
+                None => Admitted::Now(outgoing),
+            };
+        }
+        if self.waiting.is_empty() && self.has_room_for(&outgoing) {
+            return Admitted::Now(outgoing);
         }
         self.waiting.push_back(outgoing);
-        None
+        Admitted::Later
+    }
+
+    /// Returns the position of the last retained copy that waits with the topic of a QoS 0 message. If that copy came after the
+    /// message, the client would keep the older value (docs/adr/0034-retained-order.md).
+    fn predecessor(&self, message: &Message) -> Option<usize> {
+        let precedes =
+            |earlier: &Message| earlier.retain && earlier.qos > QoS::AtMostOnce && earlier.topic == message.topic;
+        self.waiting.iter().rposition(|earlier| earlier.message().is_some_and(precedes))
+    }
+
+    /// Keeps a QoS 0 message behind a retained copy, in place of a live one that waits there. Those out of a queue all stay: they
+    /// have packet ids, and the window of the session bounds them.
+    fn hold_behind(&mut self, position: usize, outgoing: Outgoing) -> Admitted {
+        let held = self.waiting.iter().skip(position + 1).take_while(|held| held.qos0_message().is_some());
+        let last = position + held.count();
+        let is_live = |held: &&mut Outgoing| matches!(held, Outgoing::Delivery(held) if held.packet_id.is_none());
+        if let Some(former) = self.waiting.get_mut(last).filter(is_live) {
+            *former = outgoing;
+            return Admitted::Instead;
+        }
+        self.waiting.insert(last + 1, outgoing);
+        self.held_qos0 += 1;
+        Admitted::Later
     }
 
     /// Takes the oldest of what was kept, if that may be sent now.
     pub(super) fn next(&mut self) -> Option<Outgoing> {
-        if self.has_room_for(self.waiting.front()?) { self.waiting.pop_front() } else { None }
+        let next = if self.has_room_for(self.waiting.front()?) { self.waiting.pop_front()? } else { return None };
+        self.held_qos0 -= u32::from(next.qos0_message().is_some());
+        Some(next)
+    }
+
+    /// Returns whether a QoS 0 message waits for an acknowledgement of the client.
+    pub(super) fn holds_qos0(&self) -> bool {
+        self.held_qos0 > 0
     }
 
     /// Returns whether a further flush may be kept.
@@ -104,7 +166,8 @@ impl Deliveries {
     }
 
     fn has_room_for(&self, outgoing: &Outgoing) -> bool {
-        matches!(outgoing, Outgoing::Flush(_)) || self.stages.len() < usize::from(self.receive_maximum)
+        outgoing.message().is_none_or(|message| message.qos == QoS::AtMostOnce)
+            || self.stages.len() < usize::from(self.receive_maximum)
     }
 
     /// Records a sent PUBLISH above QoS 0.

@@ -214,6 +214,9 @@ pub trait Observer: Send + Sync + 'static {
     /// A retained message of QoS 0 was dropped because the volume of the node is nearly full.
     fn dropped_no_room(&self);
 
+    /// A QoS 0 message that waited behind a retained copy was dropped for a newer one of its topic.
+    fn dropped_outdated(&self);
+
     /// A message was dropped because it expired while it waited for the client to take others.
     fn dropped_expired(&self, qos: QoS);
 

@@ -120,7 +120,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn charge_memory(&mut self) -> Result<(), Ending> {
         self.memory.records.set(self.aliases.as_ref().map_or(0, |aliases| aliases.bytes()));
         // A write also stalls when the task has used up its turn.
-        self.memory.backlog.set_blocked(self.output.stalled().is_some() && has_budget_remaining());
+        let is_unread = self.output.stalled().is_some() && has_budget_remaining();
+        self.memory.backlog.set_blocked(is_unread || self.deliveries.holds_qos0());
         let is_behind = self.is_behind();
         let node = self.memory.backlog.node();
         // A paused client is not behind, so it would keep the room for as long as its rates make it wait.

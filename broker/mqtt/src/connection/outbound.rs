@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::aliases::Alias;
 use super::close::{Closed, Ending};
-use super::deliveries::Outgoing;
+use super::deliveries::{Admitted, Outgoing};
 use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
 use super::replies::Reply;
@@ -158,8 +158,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     fn send_in_order(&mut self, outgoing: Outgoing) {
-        if let Some(outgoing) = self.deliveries.admit(outgoing) {
-            self.send_now(outgoing);
+        match self.deliveries.admit(outgoing) {
+            Admitted::Now(outgoing) => self.send_now(outgoing),
+            Admitted::Later => {}
+            Admitted::Instead => self.context.observer().dropped_outdated(),
         }
     }
 

@@ -18,6 +18,7 @@ pub(super) enum Count {
     Expired(QoS),
     NotAllowed(QoS),
     NoRoom,
+    Outdated,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +79,10 @@ impl Observer for Counts {
 
     fn dropped_no_room(&self) {
         self.add(Count::NoRoom);
+    }
+
+    fn dropped_outdated(&self) {
+        self.add(Count::Outdated);
     }
 
     fn dropped_expired(&self, qos: QoS) {

@@ -195,6 +195,39 @@ async fn no_more_is_sent_than_the_client_can_receive_3_3_4_9() {
     client.expect_silence(SECOND).await;
 }
 
+/// The job of a share has the client's only place, so the retained copy waits.
+#[tokio::test(start_paused = true)]
+async fn the_newest_live_copy_at_qos_0_follows_a_retained_copy_that_waits_for_the_receive_maximum() {
+    let bench = Bench::new();
+    let mut request = connect(V5);
+    request.properties.receive_maximum = Some(1);
+    let mut client = bench.connect_with(request).await;
+    let mut retained = delivery(QoS::AtLeastOnce, Some(1), 2);
+    Arc::make_mut(&mut retained.message).retain = true;
+    let job = |packet| delivery(QoS::AtLeastOnce, Some(packet), 1);
+    let queued = [job(49_152), retained, job(49_153), delivery(QoS::AtMostOnce, Some(2), 3)];
+    for event in
+        queued.map(Event::Deliver).into_iter().chain([to_topic("other", 4), to_topic("t", 5), to_topic("t", 6)])
+    {
+        bench.fake.tell(event).await;
+    }
+    let length = async |client: &mut Client| match client.recv().await {
+        Packet::Publish(publish) => publish.payload.len(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!([length(&mut client).await, length(&mut client).await], [1, 4], "other topics do not wait");
+    client.expect_silence(SECOND).await;
+    assert!(bench.counts.has(Count::Outdated));
+    let _held = bench.fake.backlog.admit_qos0(150_000).unwrap();
+    let is_crowded = || crate::crowding::watch(|| bench.fake.backlog.report_crowding()).1;
+    assert!(!is_crowded(), "a message that waits for its client slows down the senders");
+
+    client.send(Packet::PubAck(Ack::success(id(49_152)))).await;
+    assert_eq!([length(&mut client).await, length(&mut client).await, length(&mut client).await], [2, 3, 6]);
+    client.expect_silence(SECOND).await;
+    assert!(is_crowded());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_packet_that_came_with_an_acknowledgement_is_handled_after_a_large_message() {
     let bench = Bench::new();
