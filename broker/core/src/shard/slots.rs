@@ -148,7 +148,7 @@ impl Slots {
             }
         }
         self.len -= removed.len();
-        self.chunks.shrink_if_sparse();
+        self.chunks.shrink_closely();
         removed
     }
 
@@ -219,6 +219,19 @@ mod tests {
             (0..500_u64, 0..500_u64, 1..4_u64).prop_map(|(low, high, every)| Step::Retain(low, high, every)),
             prop::collection::btree_set(0..500_u64, 0..200).prop_map(|named| Step::Remove(named.into_iter().collect())),
         ]
+    }
+
+    #[test]
+    fn an_inbox_that_was_long_keeps_little_room() {
+        let mut slots = Slots::default();
+        for body in 0..5000 {
+            let slot =
+                Slot { body, size: 1, qos: QoS::AtLeastOnce, retain: false, received: false, identifiers: vec![] };
+            slots.push((InboxSeq::new(body), slot));
+        }
+        assert!(slots.chunks.len() > 16);
+        slots.retain(InboxSeq::FIRST..=InboxSeq::new(4998), |_, _| false);
+        assert!(slots.len() == 1 && slots.chunks.capacity() <= 8, "{}", slots.chunks.capacity());
     }
 
     /// Does the step to both, and returns what each has removed.

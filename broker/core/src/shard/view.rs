@@ -47,6 +47,11 @@ impl ShardState {
         self.sessions.iter().map(|(id, session)| (*id, &**session))
     }
 
+    /// Returns the number of sessions, transient ones included.
+    pub fn session_count(&self) -> usize {
+        self.sessions.len()
+    }
+
     /// Returns the share with that number.
     pub fn share(&self, id: ShareId) -> Option<&Share> {
         self.shares.get(&id)

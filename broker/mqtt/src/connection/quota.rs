@@ -3,7 +3,7 @@
 //! Each connection of such a user has a [`Seat`] in its account. Invariant: an account outlives its connections until its
 //! buckets are full, so that a client gains nothing by connecting again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use covey_codec::MqttStr;
@@ -22,8 +22,9 @@ pub(super) struct Accounts(Mutex<HashMap<Box<str>, Arc<Mutex<Account>>>>);
 #[derive(Debug, Default)]
 struct Account {
     quotas: Quotas,
-    /// Connections by client id. There are several while one takes over from another, which counts as one client.
-    clients: HashMap<MqttStr, usize>,
+    /// Connections by client id. There are several while one takes over from another, which counts as one client. A hash
+    /// map would keep its largest size for as long as the user has one client.
+    clients: BTreeMap<MqttStr, usize>,
     /// Those of the quotas of publishes and bytes that are set.
     rates: Vec<Arc<SharedRate>>,
 }

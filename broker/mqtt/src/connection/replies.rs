@@ -16,6 +16,9 @@ use tokio::time::Instant;
 
 use super::guard::Denied;
 
+/// Most replies for which an empty queue keeps room. No budget counts that room.
+const KEPT_REPLIES: usize = 16;
+
 /// A reply that may be sent now.
 #[derive(Debug)]
 pub(super) enum Reply {
@@ -75,9 +78,17 @@ struct Queue {
     bytes: usize,
     /// Time since which the first reply is awaited. Only [`Order::Subscription`] has it.
     since: Option<Instant>,
+    /// True once it has had more than [`KEPT_REPLIES`].
+    has_grown: bool,
 }
 
-/// The pending replies of one connection, by [`Order`]; `None` until the first one. The connection bounds them by not
+impl Queue {
+    fn len(&self) -> usize {
+        self.ready.len() + self.replies.len()
+    }
+}
+
+/// The pending replies of one connection, by [`Order`]; `None` until the first one, and after a burst. The connection bounds them by not
 /// reading further packets.
 #[derive(Debug, Default)]
 pub(super) struct Replies {
@@ -109,6 +120,7 @@ impl Replies {
             Some(ready) => queue.ready.push_back(ready),
             None => queue.replies.push_back(reply),
         }
+        queue.has_grown |= queue.len() > KEPT_REPLIES;
     }
 
     /// Returns the publishes that wait for their PUBACK or PUBREC.
@@ -150,7 +162,8 @@ impl Replies {
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Reply> {
         let Self { publishes, exchanges, subscriptions, pauses } = self;
-        for queue in [publishes, exchanges, subscriptions, pauses].into_iter().flatten() {
+        for place in [publishes, exchanges, subscriptions, pauses] {
+            let Some(queue) = place else { continue };
             let next = queue
                 .ready
                 .pop_front()
@@ -160,6 +173,7 @@ impl Replies {
                 if matches!(reply, Reply::SubAck { .. } | Reply::UnsubAck(..)) {
                     queue.since = Some(Instant::now());
                 }
+                place.take_if(|queue| queue.has_grown && queue.len() == 0);
                 return Poll::Ready(reply);
             }
         }
@@ -169,7 +183,24 @@ impl Replies {
 
 fn waiting<const N: usize>(queues: [&Option<Box<Queue>>; N]) -> Waiting {
     queues.into_iter().flatten().fold(Waiting::default(), |sum, queue| Waiting {
-        count: sum.count + queue.ready.len() + queue.replies.len(),
+        count: sum.count + queue.len(),
         bytes: sum.bytes + queue.bytes,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_keeps_no_room_after_a_burst() {
+        for (burst, is_kept) in [(KEPT_REPLIES, true), (KEPT_REPLIES + 1, false)] {
+            let mut replies = Replies::default();
+            for _ in 0..burst {
+                replies.push(Order::Publish, 10, async { Reply::Resume });
+            }
+            assert_eq!(std::iter::from_fn(|| replies.next().now_or_never()).count(), burst);
+            assert_eq!((replies.publishes.is_some(), replies.bytes()), (is_kept, 0));
+        }
+    }
 }

@@ -13,7 +13,7 @@ use hashbrown::HashTable;
 use smallvec::SmallVec;
 
 use super::{Filter, Name, Patterns, split_level, strip_level};
-use crate::capacity::is_sparse;
+use crate::capacity::{TINY, is_sparse};
 
 /// Bytes of a level whose comparison counts as one more step of a match.
 const BYTES_PER_STEP: usize = 256;
@@ -172,7 +172,7 @@ impl<K, V> Node<K, V> {
         if let Ok(entry) = self.literal.find_entry(hash, |child| child.is_at(level, hash)) {
             entry.remove();
         }
-        if is_sparse(self.literal.len(), self.literal.capacity()) {
+        if is_sparse(self.literal.len(), self.literal.capacity(), TINY) {
             self.literal.shrink_to(2 * self.literal.len(), |child| child.hash);
         }
     }

@@ -84,11 +84,12 @@ fn removed_filters_leave_no_memory_behind() {
     for number in 0..20_000 {
         tree.insert(&filter(number), 0, number);
     }
-    let (kept, removed): (Vec<u32>, _) = (0..20_000).partition(|number| number % 1000 == 999);
+    let (kept, removed): (Vec<u32>, _) = (0..20_000).partition(|number| number % 5000 == 4999);
     for number in removed {
         assert_eq!(tree.remove(&filter(number), &0), Some(number));
     }
-    assert!(tree.root.literal.capacity() <= 256, "{}", tree.root.literal.capacity());
+    // A client can make many such nodes, so none keeps a fixed reserve.
+    assert!(tree.root.literal.capacity() <= 4 * kept.len(), "{}", tree.root.literal.capacity());
     assert_eq!(check_invariant(&tree), kept.len());
     for number in kept {
         assert_eq!(matched(&tree, &format!("{number}/a/x").parse().unwrap()), [(0, number)]);

@@ -91,7 +91,7 @@ impl Members {
             let charge = self.window.charge(window::member_size(&share, &client));
             link.send_charged(ToShard::CloseMember { share, client, owner }, Some(charge));
         }
-        clients.shrink_if_sparse();
+        clients.shrink_closely();
         if clients.is_empty() {
             self.shares.remove(share);
             self.shares.shrink_if_sparse();

@@ -262,6 +262,7 @@ impl Leader {
             Consumer::Expiry => {
                 let (sent, now) = (term.deliveries.sent(), term.batch.time());
                 let expired = term.expiry.on_loaded(loaded, &self.replica.state.lock(), sent, &term.shares, now);
+                term.shares.on_expired(&expired);
                 term.batch.push_all(expired);
             }
         }

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 
 use covey_codec::QoS;
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Session, SessionId, ShardState, Slot};
 use covey_types::InboxSeq;
 
@@ -43,8 +44,6 @@ pub(super) struct SentMessages {
     inherited: u64,
     /// Sequence number behind the last message that was sent, by session.
     ends: HashMap<SessionId, InboxSeq>,
-    /// Number of `ends` at which those of sessions that are gone are removed.
-    limit: usize,
 }
 
 impl SentMessages {
@@ -79,11 +78,28 @@ impl SentMessages {
 
     /// Notes that the session was sent the messages below `end`.
     pub(super) fn note(&mut self, id: SessionId, end: InboxSeq, state: &ShardState) {
-        if self.ends.len() >= self.limit {
-            self.ends.retain(|id, _| state.session(*id).is_some());
-            self.limit = 2 * self.ends.len() + SPARE;
-        }
+        self.forget_ended(state);
         let known = self.ends.entry(id).or_insert(end);
         *known = end.max(*known);
+    }
+
+    /// Forgets the sessions that have ended, once they are many.
+    pub(super) fn forget_ended(&mut self, state: &ShardState) {
+        if self.ends.len() > 2 * state.session_count() + SPARE {
+            self.ends.retain(|id, _| state.session(*id).is_some());
+            self.ends.shrink_if_sparse();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_room_of_ended_sessions_is_released_without_a_further_delivery() {
+        let mut sent = SentMessages { inherited: 0, ends: (0..20_000).map(|id| (id, InboxSeq::FIRST)).collect() };
+        sent.forget_ended(&ShardState::default());
+        assert_eq!(sent.ends.capacity(), 0);
     }
 }

@@ -100,6 +100,7 @@ impl Leader {
         if self.format_level.is_at_least(FormatLevel::DROP_EXPIRED) {
             term.loads.start(Consumer::Expiry, &self.bodies, || {
                 let (expired, load) = term.expiry.search(&state, term.deliveries.sent(), &term.shares, now);
+                term.shares.on_expired(&expired);
                 term.batch.push_all(expired);
                 load
             });
@@ -110,6 +111,7 @@ impl Leader {
         self.watch_readings(term, &state);
         self.watch_memory(term, &state);
         self.watch_users(term, &state);
+        term.deliveries.forget_ended(&state);
         drop(state);
         self.publish_wills(term);
         self.continue_sweep(term);

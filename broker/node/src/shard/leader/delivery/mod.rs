@@ -135,6 +135,11 @@ impl Deliveries {
         &self.sent
     }
 
+    /// Forgets what was sent to sessions that have ended.
+    pub(super) fn forget_ended(&mut self, state: &ShardState) {
+        self.sent.forget_ended(state);
+    }
+
     /// Sets shard time, in milliseconds.
     pub(super) fn advance(&mut self, now: u64) {
         self.now = now;

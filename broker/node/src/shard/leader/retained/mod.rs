@@ -17,7 +17,7 @@
 mod allowance;
 mod unsubscribes;
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use covey_core::capacity::Shrink as _;
@@ -40,7 +40,7 @@ const MAX_WOKEN: usize = 16;
 /// Topics with live copies above which readings no longer wait for room. The shard notes them until a reading is complete, in a
 /// row that it writes with each.
 const MAX_LIVE_COPIES: usize = 1000;
-/// Most readings of a session. Each takes about a kilobyte, which is much more than its subscription is charged.
+/// Most readings of a session. Each takes about a kilobyte and two copies of its filter, which is much more than its subscription is charged.
 const MAX_BEGUN: usize = 128;
 /// Bytes that a proposed message takes besides those that it is charged in an inbox. The index of the queues takes as many for it.
 const MESSAGE_BYTES: usize = 128;
@@ -52,8 +52,8 @@ pub(super) struct Rest {
     client: Arc<str>,
     /// Owner epoch of the connection.
     owner: OwnerEpoch,
-    /// Filter of the subscription.
-    filter: Box<str>,
+    /// Filter of the subscription. It can have 65,535 bytes, so the tables of its reader share it.
+    filter: Arc<str>,
     /// Cancelled when the reading has ended.
     ended: CancellationToken,
     /// The slices that are left.
@@ -102,11 +102,11 @@ pub(super) struct Readings {
 struct Reader {
     owner: OwnerEpoch,
     /// Its subscriptions that await them, by filter.
-    wanted: HashMap<Box<str>, Wanted>,
-    /// Filters whose route is confirmed, and whose reading waits for [`MAX_BEGUN`]. An entry is void unless it is [`Wanted::is_queued`].
-    queued: VecDeque<Box<str>>,
+    wanted: HashMap<Arc<str>, Wanted>,
+    /// Filters whose route is confirmed, and whose reading waits for [`MAX_BEGUN`], by their [`Wanted::place`].
+    queued: BTreeMap<u64, Arc<str>>,
     /// Readings that wait for room in the inbox, by filter, each with the bytes of its next message.
-    parked: BTreeMap<Box<str>, (Rest, u64)>,
+    parked: BTreeMap<Arc<str>, (Rest, u64)>,
     /// Each subscription whose reading has begun has a clone.
     begun: Arc<()>,
     /// Each reading that was woken has a clone.
@@ -127,8 +127,8 @@ struct Wanted {
     call: u64,
     /// Dropping it ends the reading, and takes it from [`Reader::begun`]; `None` until it begins.
     reading: Option<(DropGuard, Arc<()>)>,
-    /// True from the confirmation of the route until the reading begins.
-    is_queued: bool,
+    /// Its key in [`Reader::queued`], from the confirmation of the route until the reading begins.
+    place: Option<u64>,
 }
 
 impl Reader {
@@ -169,36 +169,42 @@ impl Reader {
     }
 
     /// Queues the reading of a filter, unless it is queued or in progress.
-    fn queue(&mut self, filter: Box<str>) {
+    fn queue(&mut self, filter: &str) {
+        let filter = self.wanted.get_key_value(filter).map_or_else(|| filter.into(), |(known, _)| known.clone());
         let wanted = self.wanted.entry(filter.clone()).or_default();
-        if wanted.reading.is_none() && !std::mem::replace(&mut wanted.is_queued, true) {
-            self.queued.push_back(filter);
-        }
-        // A client that subscribes again and again leaves void and repeated entries.
-        if self.queued.len() > 2 * self.wanted.len() {
-            let mut seen = HashSet::new();
-            let is_queued = |filter: &str| self.wanted.get(filter).is_some_and(|wanted| wanted.is_queued);
-            self.queued.retain(|filter| is_queued(filter) && seen.insert(filter.clone()));
+        if wanted.reading.is_none() && wanted.place.is_none() {
+            let place = self.queued.last_key_value().map_or(0, |(last, _)| last + 1);
+            wanted.place = Some(place);
+            self.queued.insert(place, filter);
         }
     }
 
     /// Begins the next queued reading if there is room for it. Returns its filter, its token, and whether a SUBSCRIBE has asked for it.
-    fn begin(&mut self) -> Option<(Box<str>, CancellationToken, bool)> {
-        while Arc::strong_count(&self.begun) <= MAX_BEGUN {
-            let filter = self.queued.pop_front()?;
-            if let Some(wanted) = self.wanted.get_mut(&filter).filter(|wanted| wanted.is_queued) {
-                let ended = CancellationToken::new();
-                (wanted.reading, wanted.is_queued) = (Some((ended.clone().drop_guard(), self.begun.clone())), false);
-                return Some((filter, ended, wanted.passes > 0));
-            }
+    fn begin(&mut self) -> Option<(Arc<str>, CancellationToken, bool)> {
+        if Arc::strong_count(&self.begun) > MAX_BEGUN {
+            return None;
         }
-        None
+        let (_, filter) = self.queued.pop_first()?;
+        let (wanted, ended) = (self.wanted.get_mut(&filter)?, CancellationToken::new());
+        (wanted.reading, wanted.place) = (Some((ended.clone().drop_guard(), self.begun.clone())), None);
+        Some((filter, ended, wanted.passes > 0))
+    }
+
+    /// Ends the reading of a filter, whether it is queued, parked or in progress, and returns what was wanted.
+    fn remove(&mut self, filter: &str) -> Option<Wanted> {
+        self.parked.remove(filter);
+        let wanted = self.wanted.remove(filter)?;
+        self.wanted.shrink_closely();
+        if let Some(place) = wanted.place {
+            self.queued.remove(&place);
+        }
+        Some(wanted)
     }
 
     /// Counts a pass as complete. Returns whether another one is wanted.
     fn end_pass(&mut self, filter: &str) -> bool {
         let Some(wanted) = self.wanted.get_mut(filter).filter(|wanted| wanted.passes > 1) else {
-            self.wanted.remove(filter);
+            self.remove(filter);
             return false;
         };
         wanted.passes -= 1;
@@ -257,18 +263,16 @@ impl Readings {
     /// Notes a SUBSCRIBE that asks for the messages whether or not it is new. A reading in progress begins again after it.
     pub(super) fn ask(&mut self, client: &str, owner: OwnerEpoch, filter: &str, call: u64) {
         let Some(reader) = self.reader(client, owner) else { return };
-        reader.parked.remove(filter);
-        let wanted = reader.wanted.entry(filter.into()).or_default();
-        let passes = (wanted.passes + u16::from(call > wanted.call)).min(MAX_PASSES);
-        *wanted = Wanted { passes, call: call.max(wanted.call), reading: None, is_queued: false };
+        let former = reader.remove(filter).unwrap_or_default();
+        let passes = (former.passes + u16::from(call > former.call)).min(MAX_PASSES);
+        reader.wanted.insert(filter.into(), Wanted { passes, call: call.max(former.call), reading: None, place: None });
     }
 
     /// Ends the readings for these filters of a connection.
-    pub(super) fn end<'a>(&mut self, client: &str, owner: OwnerEpoch, filters: impl IntoIterator<Item = &'a Box<str>>) {
+    pub(super) fn end(&mut self, client: &str, owner: OwnerEpoch, filters: impl IntoIterator<Item: AsRef<str>>) {
         let Some(reader) = self.readers.get_mut(client).filter(|reader| reader.owner == owner) else { return };
         for filter in filters {
-            reader.wanted.remove(filter);
-            reader.parked.remove(filter);
+            reader.remove(filter.as_ref());
         }
         if reader.wanted.is_empty() && reader.proposed == Size::default() {
             self.remove(client);
@@ -316,7 +320,7 @@ impl Leader {
         for filter in filters.into_iter().filter(|filter| session.profile.subscriptions.contains_key(filter)) {
             if !term.readings.unsubscribes.is_pending(owner, &filter) {
                 let Some(reader) = term.readings.reader(client, owner) else { return };
-                reader.queue(filter);
+                reader.queue(&filter);
             }
         }
         self.begin_queued(term, session);
@@ -329,7 +333,7 @@ impl Leader {
             && session.is_held_by(reader.owner)
             && let Some((filter, ended, is_asked)) = reader.begin()
         {
-            let (Some(options), Ok(parsed)) = (profile.subscriptions.get(&filter), filter.parse()) else {
+            let (Some(options), Ok(parsed)) = (profile.subscriptions.get(&*filter), filter.parse()) else {
                 term.readings.end(&profile.client, profile.owner, [&filter]);
                 continue;
             };
@@ -379,7 +383,7 @@ impl Leader {
         reader.proposed = reader.proposed.plus(size);
         term.readings.proposed += size.messages;
         (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_outdated());
-        let (client, owner, filter) = ((*rest.client).into(), rest.owner, rest.filter.clone());
+        let (client, owner, filter) = ((*rest.client).into(), rest.owner, (*rest.filter).into());
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
         let bytes = usize::try_from(size.bytes).unwrap_or_default() + MESSAGE_BYTES * size.messages;
         let charge = term.readings.pace.window.charge(bytes + rest.client.len() + rest.filter.len());
@@ -404,7 +408,7 @@ impl Leader {
             (false, Outcome::Known(true)) => self.read_slice(term, rest),
             // The subscription is gone, or another connection has taken the session.
             (false, _) => term.readings.end(&rest.client, rest.owner, [&rest.filter]),
-            (true, _) => term.readings.end(&rest.client, rest.owner, []),
+            (true, _) => term.readings.end(&rest.client, rest.owner, [""; 0]),
         }
     }
 

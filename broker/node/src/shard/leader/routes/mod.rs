@@ -40,6 +40,14 @@ pub(super) struct Waiting {
     pub(super) retained: (Box<str>, Vec<Box<str>>),
 }
 
+impl Waiting {
+    /// Returns whether it is for a resumed session whose connection has ended. Each further CONNECT would add a copy of its filters.
+    fn is_void(&self, state: &ShardState) -> bool {
+        let is_held = || state.session_of(&self.retained.0).is_some_and(|(_, session)| session.is_held_by(self.owner));
+        self.answer.is_none() && !is_held()
+    }
+}
+
 /// Charged bytes of routes from which a change is full: about 500 short filters. While a node applies a change, it routes no publish.
 const MAX_CHANGE_BYTES: u64 = 512 << 10;
 /// Filters from which no further SUBSCRIBE is answered in one step. Each may begin a search for retained messages, and all clients of a
@@ -280,8 +288,8 @@ impl Routes {
         };
         let mut blocked = BTreeSet::new();
         let is_ready = |waiting: &mut Waiting| {
-            let is_ready =
-                !blocked.contains(&waiting.owner) && waiting.filters.iter().all(|filter| is_confirmed(filter));
+            let is_ready = waiting.is_void(state)
+                || (!blocked.contains(&waiting.owner) && waiting.filters.iter().all(|filter| is_confirmed(filter)));
             if !is_ready {
                 blocked.insert(waiting.owner);
             }
@@ -294,6 +302,8 @@ impl Routes {
             filters += waiting.filters.len().max(1);
             ready.push(waiting);
         }
+        drop(found);
+        self.waiting.shrink_if_sparse();
         self.may_be_ready = filters >= READY_FILTERS;
         ready
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use covey_core::meta::Answer;
-use covey_core::shard::{Claim, Entry, Limits, Operation, Options, Publication, Subscription, WantRetained, Will};
+use covey_core::shard::{Claim, End, Entry, Limits, Operation, Options, Publication, Subscription, WantRetained, Will};
 use covey_types::{ConnectionId, NodeEpoch, NodeId};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -157,7 +157,7 @@ impl Shard {
     }
 
     fn wait(&mut self, owner: OwnerEpoch, filters: Vec<Box<str>>) {
-        self.routes.wait(Waiting { owner, filters, answer: None, retained: Default::default() });
+        self.routes.wait(Waiting { owner, filters, answer: Some((0, 0, Outcome::Done)), retained: Default::default() });
     }
 
     fn unsubscribe(&mut self, filter: &str) {
@@ -179,6 +179,20 @@ impl Shard {
 
 fn apply(state: &mut ShardState, operation: Operation) -> Outcome {
     state.apply(Entry { time: 0, operations: vec![operation] }, &mut Rows::new()).remove(0)
+}
+
+#[test]
+fn a_resumed_session_waits_for_its_routes_only_while_its_connection_lasts() {
+    let mut shard = Shard::led(&World::new(), 0);
+    shard.commit();
+    shard.subscribe("a");
+    let (owner, filters) = (shard.owner, vec![Box::from("a")]);
+    shard.routes.wait(Waiting { owner, filters: filters.clone(), answer: None, retained: ("c".into(), filters) });
+    assert_eq!(shard.ready(), 0);
+    apply(&mut shard.state, Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: true }));
+    // The next connection does this.
+    shard.wait(owner.next(), vec!["a".into()]);
+    assert_eq!((shard.ready(), shard.routes.waiting.len()), (1, 2));
 }
 
 #[test]

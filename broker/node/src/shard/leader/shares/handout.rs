@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Inbox, Share, ShareId, Slot};
 use covey_types::{InboxSeq, OwnerEpoch};
 
@@ -54,7 +55,7 @@ pub(super) struct Handout {
     /// Messages from `next` on that a member has, or had, from a former leader.
     reported: BTreeSet<InboxSeq>,
     /// Messages of members that are gone. Each is below `next` or in `reported`.
-    returned: BTreeSet<InboxSeq>,
+    pub(super) returned: BTreeSet<InboxSeq>,
     /// A former leader may have handed out messages below this number.
     pub(super) dup_below: InboxSeq,
     /// Reports that are awaited.
@@ -113,6 +114,13 @@ impl Handout {
     pub(super) fn remove(&mut self, client: &str) {
         let Some(taker) = self.takers.remove(client) else { return };
         self.returned.extend(taker.unacknowledged.sequences());
+        self.takers.shrink_closely();
+        // Only a member that is removed leaves a void ticket.
+        if self.turn.len() > 2 * self.takers.len() {
+            let takers = &self.takers;
+            self.turn.retain(|(client, ticket)| takers.get(client).is_some_and(|taker| taker.ticket == Some(*ticket)));
+        }
+        self.turn.shrink_closely();
     }
 
     pub(super) fn acknowledge(&mut self, client: &str, sequence: InboxSeq) {
@@ -124,6 +132,13 @@ impl Handout {
         if let Some(taker) = self.takers.get_mut(client) {
             taker.unacknowledged.remove(sequence);
             self.give_turn(client);
+        }
+    }
+
+    /// Forgets messages that have expired while no member was connected.
+    pub(super) fn forget(&mut self, sequences: &[InboxSeq]) {
+        for sequence in sequences {
+            self.returned.remove(sequence);
         }
     }
 
@@ -141,11 +156,6 @@ impl Handout {
             self.last_ticket += 1;
             taker.ticket = Some(self.last_ticket);
             self.turn.extend(name.map(|name| (name, self.last_ticket)));
-        }
-        // Members that come and go leave void tickets.
-        if self.turn.len() > 2 * self.takers.len() + 16 {
-            let takers = &self.takers;
-            self.turn.retain(|(client, ticket)| takers.get(client).is_some_and(|taker| taker.ticket == Some(*ticket)));
         }
     }
 

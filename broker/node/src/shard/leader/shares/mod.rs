@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{Options, ShardState, Share, ShareId, Slot};
+use covey_core::shard::{Operation, Options, ShardState, Share, ShareId, Slot};
 use covey_mqtt::budget::Budget;
 use covey_types::{InboxSeq, OwnerEpoch};
 use tokio::time::Instant;
@@ -158,7 +158,7 @@ impl Shares {
         let Some(clients) = self.opened.get_mut(share) else { return };
         if clients.get(client).is_some_and(|opened| opened.owner == owner) {
             clients.remove(client);
-            clients.shrink_if_sparse();
+            clients.shrink_closely();
         }
         if clients.is_empty() {
             self.opened.remove(share);
@@ -182,8 +182,10 @@ impl Shares {
     pub(super) fn drop_link(&mut self, link: LinkId) {
         self.opened.retain(|_, clients| {
             clients.retain(|_, opened| opened.link != link);
+            clients.shrink_closely();
             !clients.is_empty()
         });
+        self.opened.shrink_if_sparse();
         for handout in self.handouts.values_mut() {
             let gone = handout.takers.iter().filter(|(_, taker)| taker.link == link);
             let gone: Vec<Arc<str>> = gone.map(|(client, _)| client.clone()).collect();
@@ -204,6 +206,17 @@ impl Shares {
                 handout.acknowledge(client, *sequence);
             }
             self.due.insert(id);
+        }
+    }
+
+    /// Notes the operations that remove expired messages from inboxes without a connection.
+    pub(super) fn on_expired(&mut self, operations: &[Operation]) {
+        for operation in operations {
+            if let Operation::AcknowledgeShared { share, sequences, .. } = operation
+                && let Some(handout) = self.handouts.get_mut(share)
+            {
+                handout.forget(sequences);
+            }
         }
     }
 

@@ -211,6 +211,34 @@ fn members_that_come_and_go_leave_nothing_behind() {
 }
 
 #[test]
+fn messages_that_came_back_are_forgotten_when_they_expire_without_a_connected_member() {
+    let mut world = World::new(&members());
+    world.open("one", 1, 9, &[]);
+    world.publish(3);
+    assert_eq!(world.hand_out().len(), 3);
+    world.shares.drop_link(1);
+    let (share, sequences) = (world.id(), [0, 2].map(InboxSeq::new).into());
+    world.shares.on_expired(&[Operation::AcknowledgeShared { share, client: "".into(), sequences }]);
+    assert_eq!(world.shares.handouts[&share].returned, [InboxSeq::new(1)].into());
+}
+
+#[test]
+fn a_share_releases_the_room_of_members_that_have_left_together() {
+    let mut world = World::new(&members());
+    world.open("one", 1, 9, &[]);
+    for client in (0..200).map(|number| number.to_string()) {
+        world.join(&client, members()[0].1);
+        world.open(&client, 2, 9, &[]);
+    }
+    world.shares.drop_link(2);
+    let handout = &world.shares.handouts[&world.id()];
+    let capacities = [handout.takers.capacity(), handout.turn.capacity(), world.shares.opened[SHARE].capacity()];
+    assert!(capacities.iter().all(|capacity| *capacity <= 8), "{capacities:?}");
+    world.publish(1);
+    assert_eq!(world.hand_out(), [("one".to_owned(), 0, false)]);
+}
+
+#[test]
 fn a_connection_that_overtakes_its_join_gets_messages_unless_it_has_ended() {
     let mut world = World::new(&members());
     for (client, link) in [("stays", 1), ("closes", 1), ("unlinked", 2)] {
