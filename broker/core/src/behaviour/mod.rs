@@ -25,7 +25,7 @@ const ADVICE: &str = "`apply` has changed for an existing format level, so repli
 #[test]
 fn each_format_level_keeps_its_rules() {
     let mut samples = Samples::default();
-    for level in [0, 3, 4, 6, 7, 8, 9, 10, 11, 12, 15] {
+    for level in [0, 3, 4, 6, 7, 8, 9, 10, 11, 12, 15, 16] {
         samples.row(&format!("shard.level.{level}"), &shard::checksum(level).to_be_bytes());
     }
     samples.row("retained", &groups::retained_checksum().to_be_bytes());

@@ -40,7 +40,7 @@ pub use command::{
     Subscription, WantRetained, Will,
 };
 pub use enqueue::{FINAL_REFUSALS, Qos0Receivers};
-pub use quota::{BOUNDED_FILTERS, CHARGED_SHARES, GUARANTEED, QueueLimits};
+pub use quota::{BOUNDED_FILTERS, CHARGED_MEMBERS, CHARGED_SHARES, GUARANTEED, QueueLimits};
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};

@@ -18,6 +18,10 @@ use crate::topic::Filter;
 pub const BOUNDED_FILTERS: u32 = 7;
 /// Format level from which a share is charged [`SHARE_BYTES`], and only small slots are [`GUARANTEED`].
 pub const CHARGED_SHARES: u32 = 12;
+/// Format level from which a member of a share is charged [`MEMBER_COPIES`] times.
+pub const CHARGED_MEMBERS: u32 = 16;
+/// Records of a connected member, each with its client id: in the share, two at the leader, and two on the node of its connection.
+const MEMBER_COPIES: u64 = 5;
 /// Bytes of memory that a share is charged besides its text: for itself, the first node of the tree of its members, the first chunk of
 /// its inbox, and its state at the leader.
 const SHARE_BYTES: u64 = 1536;
@@ -54,7 +58,7 @@ impl Slot {
     }
 }
 
-/// Returns the bytes of memory that a member of a share is charged.
+/// Returns the bytes of one record of a member of a share.
 pub(super) fn member_bytes(client: &str) -> u64 {
     client.len() as u64 + 128
 }
@@ -135,8 +139,16 @@ impl ShardState {
 
     /// Returns the bytes that subscriptions, shares and their routes are charged.
     pub fn subscription_bytes(&self) -> u64 {
-        let members = if self.has_bounded_filters() { self.member_bytes } else { 0 };
+        let members = self.member_copies() * self.member_bytes;
         self.subscription_bytes + members + self.fixed_share_bytes() * self.shares.len() as u64
+    }
+
+    fn member_copies(&self) -> u64 {
+        match self.format_level {
+            CHARGED_MEMBERS.. => MEMBER_COPIES,
+            BOUNDED_FILTERS.. => 1,
+            _ => 0,
+        }
     }
 
     fn fixed_share_bytes(&self) -> u64 {
@@ -167,7 +179,7 @@ impl ShardState {
 
     /// Returns whether a share may get this client as a new member.
     pub(super) fn has_room_for_member(&self, client: &str) -> bool {
-        !self.has_bounded_filters() || self.has_room_for(member_bytes(client))
+        !self.has_bounded_filters() || self.has_room_for(self.member_copies() * member_bytes(client))
     }
 
     fn has_room_for(&self, bytes: u64) -> bool {

@@ -100,7 +100,7 @@ pub struct ShardState {
     pub(super) popular: Popular,
     /// Bytes that subscriptions, shares and routes are charged.
     pub(super) subscription_bytes: u64,
-    /// Bytes that the members of shares are charged. They count as subscriptions from format level 7 on.
+    /// Bytes of the members of shares. They count as subscriptions from format level 7 on.
     pub(super) member_bytes: u64,
     /// Limit of those bytes; `None` before the first [`Operation::LimitSubscriptions`].
     pub(super) subscription_limit: Option<u64>,

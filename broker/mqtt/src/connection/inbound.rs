@@ -77,7 +77,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.log_denial("publish", &topic, &denied);
             return self.deny_publish(qos, packet_id, dup, denied);
         }
-        let size = size + properties.user_properties.len() * size_of::<(MqttStr, MqttStr)>();
+        // The node gives each publish a copy of the client id.
+        let size = size + self.client_id.len() + properties.user_properties.len() * size_of::<(MqttStr, MqttStr)>();
         let message = Message { topic, payload, qos, retain, properties };
         if (self.is_out_of_room && packet_id.is_some()) || !self.session.has_room(&message) {
             self.refuse_publish(qos, packet_id, dup);

@@ -84,8 +84,8 @@ impl LocalSession {
 
     /// Locks the shares of the connection.
     pub(super) fn shares(&self) -> MutexGuard<'_, Shares> {
-        let new = || Box::new(Mutex::new(Shares::new(self.receive_maximum, self.owner, self.backlog.records())));
-        self.shares.get_or_init(new).lock()
+        let new = || Shares::new(&self.client, self.receive_maximum, self.owner, self.backlog.records());
+        self.shares.get_or_init(|| Box::new(Mutex::new(new()))).lock()
     }
 
     /// Does the same; `None` while the connection is open and has had nothing to do with a share.

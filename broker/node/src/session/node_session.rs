@@ -57,7 +57,7 @@ impl NodeSession {
         {
             return Begun::Routed(pending.under(permit));
         }
-        let (publish, receiver) = QueuedPublish::new(message, reservation);
+        let (publish, receiver) = QueuedPublish::new(message, &self.local.client, reservation);
         match queue.push(publish, &self.context.budget) {
             Ok(Some(routing)) => {
                 let session = self.clone();
@@ -316,10 +316,7 @@ impl Session for NodeSession {
         }
         // A session that was taken over or closed by the node has been removed already.
         let is_owner = self.context.registry.remove(local);
-        {
-            let mut queue = self.queue.lock();
-            (queue.retaining().has_disconnected, queue.has_ended_as_owner) = (Some(ended.drop_will), is_owner);
-        }
+        self.queue.lock().end_connection(ended.drop_will, is_owner, &self.context.budget);
         local.taken.notify_waiters();
         if !is_owner {
             return None;

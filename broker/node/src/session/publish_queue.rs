@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_core::shard::Outcome;
-use covey_mqtt::budget::{ALLOWANCE, Budget};
+use covey_mqtt::budget::{ALLOWANCE, Budget, Charge};
 use covey_mqtt::session::Message;
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::oneshot;
@@ -46,8 +46,20 @@ pub(super) struct PublishQueue {
     subscribed: Option<Subscribing>,
     /// `None` until [`Self::retaining`] is called. Many clients never publish through the queue.
     retaining: Option<Box<Retaining>>,
-    /// True if the connection has ended while it still held the session.
-    pub(super) has_ended_as_owner: bool,
+    /// Bytes of the QoS 1 and 2 publishes that were pushed and are not routed. Their connection is charged for them while it lasts.
+    unrouted_bytes: usize,
+    /// `None` while the connection lasts.
+    ended: Option<Box<EndOfConnection>>,
+}
+
+#[derive(Debug)]
+struct EndOfConnection {
+    /// True after a normal DISCONNECT.
+    has_disconnected: bool,
+    /// True if the connection still held the session.
+    was_owner: bool,
+    /// For the unrouted publishes. A client could otherwise leave them behind with one connection after the other.
+    charge: Charge,
 }
 
 /// The pauses of a client that sends QoS 0 messages faster than they are routed.
@@ -80,6 +92,8 @@ impl Subscribing {
 pub(super) struct QueuedPublish {
     /// The publish.
     pub(super) message: Message,
+    /// Bytes of memory that a publish of QoS 1 or 2 takes until it is routed, with its copy of the client id; 0 for QoS 0.
+    pub(super) bytes: usize,
     /// `None` for QoS 0 and 1.
     pub(super) reservation: Option<Reservation>,
     /// Receives the result.
@@ -148,6 +162,30 @@ impl PublishQueue {
         self.retaining.get_or_insert_default()
     }
 
+    /// Notes the end of the connection. The node is charged for the publishes that it leaves behind.
+    pub(super) fn end_connection(&mut self, has_disconnected: bool, was_owner: bool, node: &Budget) {
+        let charge = node.charge(self.unrouted_bytes);
+        self.ended = Some(Box::new(EndOfConnection { has_disconnected, was_owner, charge }));
+    }
+
+    /// Returns whether the connection has ended with a normal DISCONNECT; `None` while it lasts.
+    pub(super) fn has_disconnected(&self) -> Option<bool> {
+        self.ended.as_ref().map(|ended| ended.has_disconnected)
+    }
+
+    /// Returns whether the connection has ended while it still held the session.
+    pub(super) fn has_ended_as_owner(&self) -> bool {
+        self.ended.as_ref().is_some_and(|ended| ended.was_owner)
+    }
+
+    /// Notes that publishes with these [bytes](QueuedPublish::bytes) are routed or dropped.
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.unrouted_bytes -= bytes;
+        if let Some(ended) = &mut self.ended {
+            ended.charge.set(self.unrouted_bytes);
+        }
+    }
+
     /// Returns whether a publish must wait for those before it.
     pub(super) fn is_busy(&self) -> bool {
         self.routing.is_some()
@@ -182,6 +220,7 @@ impl PublishQueue {
             publish.message.payload = node.attach(std::mem::take(&mut publish.message.payload), bytes);
         }
         self.qos_0_bytes += bytes;
+        self.unrouted_bytes += publish.bytes;
         publish.subscribed.clone_from(&self.subscribed);
         self.waiting.push_back(publish);
         Ok(self.routing.is_none().then(|| self.routing.insert(CancellationToken::new()).clone().drop_guard()))
@@ -241,8 +280,10 @@ impl PublishQueue {
         self.waiting.iter_mut()
     }
 
-    /// Returns the number of waiting publishes of QoS 0.
-    pub(super) fn count_qos_0(&self) -> usize {
+    /// Notes that the publishes which have left the queue will not be routed. Returns the number of the waiting ones of QoS 0.
+    pub(super) fn give_up(&mut self) -> usize {
+        let waiting: usize = self.waiting.iter().map(|publish| publish.bytes).sum();
+        self.release(self.unrouted_bytes - waiting);
         self.waiting.iter().filter(|publish| publish.message.qos == QoS::AtMostOnce).count()
     }
 
@@ -259,9 +300,14 @@ impl PublishQueue {
 
 impl QueuedPublish {
     /// Returns a publish and the receiver of its result.
-    pub(super) fn new(message: Message, reservation: Option<Reservation>) -> (Self, oneshot::Receiver<Routed>) {
+    pub(super) fn new(
+        message: Message,
+        client: &str,
+        reservation: Option<Reservation>,
+    ) -> (Self, oneshot::Receiver<Routed>) {
         let (routed, receiver) = oneshot::channel();
-        (Self { message, reservation, routed, subscribed: None, write: None }, receiver)
+        let bytes = if message.qos == QoS::AtMostOnce { 0 } else { message::size(&message) + client.len() };
+        (Self { message, bytes, reservation, routed, subscribed: None, write: None }, receiver)
     }
 
     /// Returns whether its commit must not overlap with that of another publish of the session: it has to wait for
@@ -296,7 +342,7 @@ mod tests {
         };
         let message =
             Message { topic: text, payload: buffer.slice(..5), qos: QoS::ExactlyOnce, retain: true, properties };
-        let publish = QueuedPublish::new(message.clone(), None).0;
+        let publish = QueuedPublish::new(message.clone(), "c", None).0;
         queue.push(publish, &Budget::new(0)).unwrap();
         let queued = queue.pop().unwrap().message;
         assert_eq!(queued, message);
@@ -316,7 +362,7 @@ mod tests {
                 retain: false,
                 properties: PublishProperties::default(),
             };
-            queue.push(QueuedPublish::new(message, None).0, &Budget::new(0)).unwrap();
+            queue.push(QueuedPublish::new(message, "c", None).0, &Budget::new(0)).unwrap();
         }
         while let Some(publish) = queue.pop() {
             publish.subscribed.unwrap().wait().await;
@@ -331,7 +377,7 @@ mod tests {
             let (topic, payload, properties) =
                 (message::text("a"), vec![0; 10 << 10].into(), PublishProperties::default());
             let message = Message { topic, payload, qos: QoS::AtMostOnce, retain: true, properties };
-            let publish = QueuedPublish::new(message, None).0;
+            let publish = QueuedPublish::new(message, "c", None).0;
             queue.push(publish, &Budget::new(usize::MAX)).ok()?;
             if let Some(pause) = queue.pause() {
                 return Some(pause);

@@ -40,6 +40,8 @@ struct Committed {
     fill: Fill,
     /// Payload of a QoS 0 message, which has its charge. The connection is charged for the others.
     charged: Option<Bytes>,
+    /// See [`QueuedPublish::bytes`].
+    bytes: usize,
 }
 
 /// The publishes that have left the queue and are not routed yet.
@@ -62,7 +64,7 @@ impl NodeSession {
         let mut commits = Commits::default();
         if self.route_while_leased(&mut commits).await.is_none() {
             // Nothing else tells of their loss: the client sends the others again.
-            let lost = commits.qos_0 + self.queue.lock().count_qos_0();
+            let lost = commits.qos_0 + self.queue.lock().give_up();
             (0..lost).for_each(|_| self.context.observer.dropped_unrouted());
         }
     }
@@ -158,7 +160,7 @@ impl NodeSession {
             () = self.local.events.closed() => {}
             permit = self.context.router.broadcasts.admit(message, &self.local.principal) => return Some(permit),
         }
-        self.queue.lock().has_ended_as_owner.then(Permit::default)
+        self.queue.lock().has_ended_as_owner().then(Permit::default)
     }
 
     /// Waits until the receivers have the session's former retained message of the topic.
@@ -188,7 +190,7 @@ impl NodeSession {
                 Some(committed) = commits.running.next() => self.route_committed(committed?, commits).await?,
             }
             // Routing can wait for the lease. Receipts that have come since do not show that they came before the end.
-            if self.queue.lock().retaining().has_disconnected == Some(false) {
+            if self.queue.lock().has_disconnected() == Some(false) {
                 return Some(false);
             }
         }
@@ -220,7 +222,7 @@ impl NodeSession {
     async fn until_ended(&self) -> bool {
         loop {
             let taken = self.local.taken.notified();
-            if let Some(has_disconnected) = self.queue.lock().retaining().has_disconnected {
+            if let Some(has_disconnected) = self.queue.lock().has_disconnected() {
                 return has_disconnected;
             }
             taken.await;
@@ -270,6 +272,7 @@ impl NodeSession {
             Err(routed) => routed,
         };
         commits.qos_0 -= usize::from(committed.charged.is_some());
+        self.queue.lock().release(committed.bytes);
         reply(committed.routed, routed);
         Some(())
     }
@@ -301,14 +304,14 @@ impl NodeSession {
             biased;
             () = window.relieved() => Some(fill),
             () = self.local.events.closed() => {
-                (fill == Fill::Large && self.queue.lock().has_ended_as_owner).then_some(Fill::Window)
+                (fill == Fill::Large && self.queue.lock().has_ended_as_owner()).then_some(Fill::Window)
             }
         }
     }
 
     /// Requests the commit of a retained message, in the order of the calls. The future waits for it, or else for the reservation.
     fn commit(&self, publish: QueuedPublish, permit: Permit) -> BoxFuture<'static, Option<Committed>> {
-        let QueuedPublish { message, mut reservation, routed, mut write, .. } = publish;
+        let QueuedPublish { message, bytes, mut reservation, routed, mut write, .. } = publish;
         let (mut publication, mut retaining) = (message::publication(&message, &self.local.client), None);
         let refusal = if self.is_refusal_final() { Refusal::Final } else { Refusal::Temporary };
         // A durable session of MQTT 3.1.1 keeps the packet id of a refused QoS 2 publish, and sends the message again.
@@ -333,7 +336,7 @@ impl NodeSession {
                 session.queue.lock().retaining().refused.insert(publication.topic.clone());
             }
             let publish = attempt.map(|attempt| (publication, attempt, retaining));
-            Some(Committed { publish, routed, permit, fill, charged })
+            Some(Committed { publish, routed, permit, fill, charged, bytes })
         })
     }
 
@@ -397,7 +400,7 @@ impl NodeSession {
     /// Decides on the live copies of a publish that was not stored, because a later connection of its client has written to the topic.
     fn on_fenced(&self, publication: &mut Publication) -> Option<Result<(), Routed>> {
         // Subscribers are owed what came before a DISCONNECT, unless a repetition with its key may still be refused.
-        if self.queue.lock().retaining().has_disconnected == Some(true) && publication.once.is_none() {
+        if self.queue.lock().has_disconnected() == Some(true) && publication.once.is_none() {
             publication.retained_index = Some(OLDEST_INDEX);
             return Some(Ok(()));
         }
@@ -414,7 +417,7 @@ impl NodeSession {
             return if session.begin_qos2(packet) { Reservation::New } else { Reservation::Repeated };
         }
         let (client, owner) = (self.local.client.clone(), self.local.owner);
-        Reservation::Requested(self.shard().call(Operation::BeginQos2 { client, owner, packet: packet.get() }))
+        Reservation::Requested(self.exchange(Operation::BeginQos2 { client, owner, packet: packet.get() }))
     }
 }
 

@@ -70,7 +70,8 @@ mod tests {
 
     /// Stores the first message at index 9. Returns the stored payload, and the index of each message; 0 if it has no write yet.
     fn store_first(messages: &[Message]) -> (String, Vec<u64>) {
-        let mut queue: Vec<_> = messages.iter().map(|message| QueuedPublish::new(message.clone(), None).0).collect();
+        let mut queue: Vec<_> =
+            messages.iter().map(|message| QueuedPublish::new(message.clone(), "c", None).0).collect();
         let mut payload = String::new();
         queue[0].write = Some(RetainedWrite::request(&messages[0], queue.iter_mut().skip(1), |newest| {
             payload = String::from_utf8_lossy(&newest.unwrap_or(&messages[0]).payload).into();

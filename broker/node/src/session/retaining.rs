@@ -28,8 +28,6 @@ pub(super) struct Retaining {
     last: u64,
     /// Number of the publishes that are not routed. After the end of the connection a topic can have several.
     unrouted: usize,
-    /// Set at the end of the connection: `true` after a normal DISCONNECT.
-    pub(super) has_disconnected: Option<bool>,
 }
 
 /// The last publish of a topic.

@@ -30,6 +30,10 @@ const CONNECTION_WINDOW: u16 = 64;
 const MAX_UNACKNOWLEDGED: usize = 256;
 /// Copies of the text of a share that a node has for each member: here, in the connection, and in the client of its shard.
 const TEXT_COPIES: usize = 3;
+/// Records with the client id that the node and the leader keep for a share that was left. The shard charges only those of members.
+const LEFT_RECORDS: usize = 4;
+/// Bytes of such a record besides the client id.
+const RECORD_BYTES: usize = 128;
 /// Lowest packet id of a message of a share.
 const FIRST_PACKET: u16 = 49_152;
 /// Number of their packet ids.
@@ -57,7 +61,9 @@ pub(super) struct Shares {
     is_closed: bool,
     /// Bytes of the copies of texts, for joined and left shares and for unacknowledged messages. A text can have 65,535 bytes.
     text_bytes: usize,
-    /// Counts them.
+    /// Bytes of the records of one share that was left.
+    left_bytes: usize,
+    /// Counts both.
     records: Records,
 }
 
@@ -83,7 +89,7 @@ pub(super) struct SharedMessage {
 
 impl Shares {
     /// Returns the shares of a connection that has joined none, for a client with this Receive Maximum.
-    pub(super) fn new(receive_maximum: u16, owner: OwnerEpoch, records: Records) -> Self {
+    pub(super) fn new(client: &str, receive_maximum: u16, owner: OwnerEpoch, records: Records) -> Self {
         // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
         let next = owner.get().wrapping_mul(PACKET_STEP);
         let (joined, left, requested, unacknowledged) = Default::default();
@@ -96,6 +102,7 @@ impl Shares {
             next,
             is_closed: false,
             text_bytes: 0,
+            left_bytes: LEFT_RECORDS * (client.len() + RECORD_BYTES),
             records,
         }
     }
@@ -126,7 +133,10 @@ impl Shares {
 
     /// Notes a joined share as left. Returns whether it was joined.
     fn leave(&mut self, share: &str) -> bool {
-        self.joined.take(share).is_some_and(|share| self.left.insert(share, Left::default()).is_none())
+        let Some(share) = self.joined.take(share) else { return false };
+        self.left.insert(share, Left::default());
+        self.set_text_bytes(self.text_bytes);
+        true
     }
 
     /// Forgets a share that was left. Returns whether there was one.
@@ -140,7 +150,7 @@ impl Shares {
 
     fn set_text_bytes(&mut self, bytes: usize) {
         self.text_bytes = bytes;
-        self.records.set(bytes);
+        self.records.set(bytes + self.left.len() * self.left_bytes);
     }
 
     /// Returns whether the connection has ended.
@@ -383,7 +393,7 @@ mod tests {
     use super::*;
 
     fn new_shares(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch) -> Shares {
-        let mut shares = Shares::new(receive_maximum, owner, Backlog::new(Budget::new(0)).records());
+        let mut shares = Shares::new("c", receive_maximum, owner, Backlog::new(Budget::new(0)).records());
         for share in filters {
             shares.join(share);
         }
@@ -423,7 +433,7 @@ mod tests {
     fn the_text_of_a_share_is_charged_while_it_is_joined_or_has_unacknowledged_messages() {
         let (backlog, share) =
             (Backlog::new(Budget::new(0)), Box::<str>::from(format!("$share/{}/a", "g".repeat(60_000))));
-        let mut shares = Shares::new(10, OwnerEpoch::FIRST, backlog.records());
+        let mut shares = Shares::new("c", 10, OwnerEpoch::FIRST, backlog.records());
         shares.join(&share);
         let copies = || backlog.node().used().div_ceil(share.len());
         assert_eq!(copies(), TEXT_COPIES);
@@ -434,6 +444,20 @@ mod tests {
             shares.acknowledge(packet);
         }
         assert_eq!(copies(), 0);
+    }
+
+    #[test]
+    fn the_copies_of_a_client_id_are_charged_while_shares_that_were_left_stay_open() {
+        let (backlog, client) = (Backlog::new(Budget::new(0)), "c".repeat(1024));
+        let mut shares = Shares::new(&client, 10, OwnerEpoch::FIRST, backlog.records());
+        let texts: Vec<_> = (0..100).map(|number| format!("$share/g/{number}")).collect();
+        for share in &texts {
+            shares.join(share);
+            assert!(shares.leave(share));
+        }
+        assert!(backlog.bytes() > 100 * 4 * client.len(), "{}", backlog.bytes());
+        assert!(texts.iter().all(|share| shares.forget_left(share)));
+        assert_eq!(backlog.bytes(), 0);
     }
 
     #[test]

@@ -253,6 +253,18 @@ async fn a_burst_beyond_its_part_of_the_budget_ends_a_transient_session_and_is_r
     }
 }
 
+/// With one thread, nothing is routed before the end.
+#[tokio::test]
+async fn publishes_that_wait_behind_a_retained_write_are_charged_when_their_connection_has_ended() {
+    let cluster = single_node().await;
+    let publisher = cluster.admitted(0, "publisher").await;
+    drop(publisher.session.publish(Message { retain: true, ..message("state", "x") }, None));
+    (0..4).for_each(|_| drop(publisher.session.publish(large("jobs", QoS::AtLeastOnce), None)));
+    publisher.session.end(ENDED);
+    assert!(cluster.node(0).buffered_bytes() > 1 << 20, "{}", cluster.node(0).buffered_bytes());
+    until("they are routed", || cluster.node(0).buffered_bytes() == 0).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_topics_of_retained_messages_that_wait_for_a_transient_client_are_charged() {
     let cluster = TestCluster::formed(1).await;

@@ -202,6 +202,7 @@ fn the_members_of_a_share_count_as_subscriptions() {
     assert!(joins(&mut shard, 0) && !joins(&mut shard, 2000), "a member may join again");
     shard.apply(Operation::Leave { share: "$share/g/a".into(), client: client(0), owner });
     assert!(joins(&mut shard, 2000));
+    assert_eq!(fill(&mut with_limit(CHARGED_MEMBERS)), 204, "and four more records while it is connected");
 }
 
 #[test]

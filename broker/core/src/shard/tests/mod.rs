@@ -336,7 +336,7 @@ fn any_claim(client: &'static str) -> impl Strategy<Value = Operation> {
 /// Any operation that sets a level or a limit.
 fn any_rule() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        2 => (ORDERED_CLAIMS..=CHARGED_SHARES).prop_map(|level| Operation::Upgrade { level }),
+        2 => (ORDERED_CLAIMS..=CHARGED_MEMBERS).prop_map(|level| Operation::Upgrade { level }),
         1 => (0_u64..9).prop_map(|number| Operation::Refuse(Once { key: "a".into(), number, floor: number / 2 })),
         1 => (0_u64..700).prop_map(|keep_bytes| Operation::ForgetKeys { keep_bytes }),
         1 => (0_u64..8000).prop_map(|bytes| Operation::LimitSubscriptions { bytes }),

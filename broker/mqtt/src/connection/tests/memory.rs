@@ -65,6 +65,17 @@ async fn behind(bench: &Bench) -> Client {
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_unanswered_publish_is_charged_for_its_copy_of_the_client_id() {
+    let (bench, mut request) = (bench(), connect(V5));
+    request.client_id = text(&"c".repeat(1000));
+    let mut client = bench.connect_with(request).await;
+    bench.fake.set(|state| state.hold = true);
+    client.send_all((1..=60).map(|id| message(id, 1))).await;
+    client.expect_silence(SECOND).await;
+    assert!(used(&bench) > 60_000, "{}", used(&bench));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_publisher_is_paused_above_the_budget_and_goes_on_below_it() {
     let bench = bench();
     let (mut client, others) = (bench.connect(V5).await, others(&bench, 1));
