@@ -207,7 +207,7 @@ mod tests {
     use super::super::publish_queue::PublishQueue;
     use super::*;
 
-    /// The bounds are size classes of jemalloc, less the counts of an `Arc` (docs/performance.md, memory of an idle connection).
+    /// The bounds are size classes of jemalloc, less the counts of an `Arc` (docs/performance.md#where-coveys-time-goes).
     #[test]
     fn the_allocations_of_an_idle_connection_keep_their_size_classes() {
         let sizes =

@@ -23,7 +23,7 @@ fn bench() -> Bench {
     Bench::with(Limits { max_packet_size: 256 << 10, held_bytes_max: 1 << 20, receive_maximum: 64, ..limits() })
 }
 
-/// 768 bytes are a size class of jemalloc (docs/performance.md, memory of an idle connection). A session of the node has three pointers.
+/// 768 bytes are a size class of jemalloc (docs/performance.md#where-coveys-time-goes). A session of the node has three pointers.
 #[test]
 fn a_connection_keeps_its_size_class() {
     let size = size_of::<Connection<Node, Rules>>() - size_of::<FakeSession>() + 3 * size_of::<usize>();
