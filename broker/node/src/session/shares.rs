@@ -135,7 +135,7 @@ impl Shares {
     fn leave(&mut self, share: &str) -> bool {
         let Some(share) = self.joined.take(share) else { return false };
         self.left.insert(share, Left::default());
-        self.set_text_bytes(self.text_bytes);
+        self.update_charge();
         true
     }
 
@@ -150,7 +150,11 @@ impl Shares {
 
     fn set_text_bytes(&mut self, bytes: usize) {
         self.text_bytes = bytes;
-        self.records.set(bytes + self.left.len() * self.left_bytes);
+        self.update_charge();
+    }
+
+    fn update_charge(&mut self) {
+        self.records.set(self.text_bytes + self.left.len() * self.left_bytes);
     }
 
     /// Returns whether the connection has ended.

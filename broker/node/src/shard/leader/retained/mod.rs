@@ -274,7 +274,13 @@ impl Readings {
         for filter in filters {
             reader.remove(filter.as_ref());
         }
-        if reader.wanted.is_empty() && reader.proposed == Size::default() {
+        self.remove_if_idle(client);
+    }
+
+    /// Forgets the reader of a client if it wants nothing and has no slice without an outcome.
+    fn remove_if_idle(&mut self, client: &str) {
+        if self.readers.get(client).is_some_and(|reader| reader.wanted.is_empty() && reader.proposed == Size::default())
+        {
             self.remove(client);
         }
     }
@@ -408,7 +414,7 @@ impl Leader {
             (false, Outcome::Known(true)) => self.read_slice(term, rest),
             // The subscription is gone, or another connection has taken the session.
             (false, _) => term.readings.end(&rest.client, rest.owner, [&rest.filter]),
-            (true, _) => term.readings.end(&rest.client, rest.owner, [""; 0]),
+            (true, _) => term.readings.remove_if_idle(&rest.client),
         }
     }
 
