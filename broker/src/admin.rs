@@ -7,7 +7,7 @@ use covey_contract::proto::admin_server::AdminServer;
 use covey_contract::proto::{self, admin_server::Admin};
 use covey_log::space::Space;
 use covey_node::{DurableTotals, Membership, Node, ResizeError};
-use covey_raft::MAX_MESSAGE;
+use covey_rpc::MAX_MESSAGE;
 use covey_types::{GroupId, NodeId};
 use tonic::{Request, Response, Status};
 

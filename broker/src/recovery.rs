@@ -14,18 +14,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use covey_contract::config::Config;
-use covey_contract::proto::peer_client::PeerClient;
 use covey_contract::proto::{HelloReply, HelloRequest};
 use covey_log::marker::{self, LOCK, Marker};
 use covey_peer::{Pool, Tls, TlsError};
 use covey_raft::Purpose;
+use covey_rpc::Client;
 use covey_types::{NodeId, Ordinal};
 use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
-use tonic::transport::Channel;
 use uuid::Uuid;
 
 use crate::run;
@@ -161,8 +160,8 @@ pub async fn survey(config: &Config, name: &str) -> Result<Survey, Error> {
     Ok(Survey { name: name.to_owned(), node: marker.node_id, cluster, serves, members, missing_groups, others })
 }
 
-async fn greet(channel: Channel, hello: HelloRequest) -> Result<HelloReply, tonic::Status> {
-    PeerClient::new(channel).hello(hello).await.map(tonic::Response::into_inner)
+async fn greet(peer: Client, hello: HelloRequest) -> Result<HelloReply, tonic::Status> {
+    peer.hello(hello).await
 }
 
 async fn disk_of(pool: &Pool, other: Ordinal, hello: &HelloRequest) -> Disk {

@@ -1,4 +1,4 @@
-//! Encoding of the frames between nodes: postcard in gRPC messages. Each protocol has its frames in its own module
+//! Encoding of the frames between nodes: postcard in protobuf messages. Each protocol has its frames in its own module
 //! `wire`.
 
 use std::any::type_name;

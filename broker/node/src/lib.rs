@@ -49,6 +49,6 @@ pub use memory_use::{MemoryKind, MemoryUse};
 pub use node::Node;
 pub use observer::Observer;
 pub use publish::{WillAuthor, WillJudge};
-pub use server::peer_services;
+pub use server::peer_service;
 pub use session::{NodeSession, NodeSessions, Surveyed};
 pub use start::{StartOptions, Started, start};

@@ -7,7 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use covey_contract::names;
-use futures::future::{BoxFuture, select_ok};
+use covey_rpc::{Client, Liveness};
+use futures::future::{BoxFuture, Ready, ready, select_ok};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -17,9 +18,10 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::identity::{self, Role};
+use super::protocol::{CONNECTION_WINDOW, Protocol, STREAM_WINDOW};
 use super::stream::{Stream, tune};
 use super::tls::Tls;
 
@@ -30,16 +32,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const NAME_DELAY: Duration = Duration::from_millis(250);
 /// Pause between attempts at the address from which the peer has called.
 const CALLER_PAUSE: Duration = Duration::from_millis(50);
-/// Interval of HTTP/2 pings.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Time to wait for the reply to a ping before the connection is closed.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pings of [`Purpose::Watch`] in the time that is waited for a reply to one.
-const WATCH_PINGS: u32 = 5;
-/// HTTP/2 receive window of a stream in bytes.
-const STREAM_WINDOW: u32 = 4 << 20;
-/// HTTP/2 receive window of the connection in bytes.
-const CONNECTION_WINDOW: u32 = 32 << 20;
 
 /// Error of [`connect`].
 #[derive(Debug, thiserror::Error)]
@@ -73,19 +65,21 @@ pub(super) struct Place {
     pub(super) called_from: Option<IpAddr>,
 }
 
-/// Resolves to the byte stream of a new connection.
-type Opening<S> = BoxFuture<'static, Result<S, ConnectError>>;
+/// Resolves to the byte stream of a new connection, and its protocol.
+type Opening<S> = BoxFuture<'static, Result<(S, Protocol), ConnectError>>;
 
 /// Opens a byte stream to a place and calls [`connect`] with it.
-pub(super) type Dial = dyn Fn(Place, Option<Duration>) -> BoxFuture<'static, Result<(Channel, CancellationToken), ConnectError>>
-    + Send
-    + Sync;
+pub(super) type Dial = dyn Fn(Place, Liveness) -> BoxFuture<'static, Result<Client, ConnectError>> + Send + Sync;
 
 /// Dials over TCP and TLS.
 pub(super) fn over_tls(tls: Tls) -> Box<Dial> {
     over(move |place| {
         let tls = tls.clone();
-        Box::pin(async move { open(&tls, &place).await })
+        Box::pin(async move {
+            let io = open(&tls, &place).await?;
+            let protocol = Protocol::agreed(io.get_ref().1);
+            Ok((io, protocol))
+        })
     })
 }
 
@@ -93,59 +87,54 @@ pub(super) fn over_tls(tls: Tls) -> Box<Dial> {
 pub(super) fn over<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     open: impl Fn(Place) -> Opening<S> + Send + Sync + 'static,
 ) -> Box<Dial> {
-    Box::new(move |place, watch| Box::pin(connect(open(place), watch)))
+    Box::new(move |place, liveness| {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, connect(open(place), liveness));
+        Box::pin(async move { connecting.await.map_err(|_| ConnectError::TimedOut)? })
+    })
 }
 
-/// Returns a channel over exactly one connection, and a token that is cancelled when that connection ends. With `watch` it ends
-/// when the peer has not replied to a ping for that long.
-///
-/// tonic reconnects channels by itself. The [`Connector`] prevents that, since requests would run before a `Hello`.
+/// Returns a client over exactly one connection.
 async fn connect<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     opening: Opening<S>,
-    watch: Option<Duration>,
-) -> Result<(Channel, CancellationToken), ConnectError> {
-    let interval = watch.map_or(KEEP_ALIVE, |timeout| timeout / WATCH_PINGS);
-    let over = CancellationToken::new();
-    let connector = Connector { opening: Some(opening), over: over.clone() };
-    let endpoint = Endpoint::from_static("http://peer")
-        .http2_keep_alive_interval(interval)
-        .keep_alive_timeout(watch.unwrap_or(KEEP_ALIVE_TIMEOUT))
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
-    let connecting = endpoint.connect_with_connector(connector);
-    let channel = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| ConnectError::TimedOut)??;
-    Ok((channel, over))
+    liveness: Liveness,
+) -> Result<Client, ConnectError> {
+    match opening.await? {
+        (io, Protocol::Frames) => Ok(Client::over_frames(io, liveness)),
+        (io, Protocol::Grpc) => {
+            let over = CancellationToken::new();
+            let endpoint = Endpoint::from_static("http://peer")
+                .http2_keep_alive_interval(liveness.interval)
+                .keep_alive_timeout(liveness.timeout)
+                .keep_alive_while_idle(true)
+                .initial_stream_window_size(STREAM_WINDOW)
+                .initial_connection_window_size(CONNECTION_WINDOW);
+            let connector = Connector { io: Some(Box::new(io)), over: over.clone() };
+            Ok(Client::over_grpc(endpoint.connect_with_connector(connector).await?, over))
+        }
+    }
 }
 
-/// Connects once; every further call fails.
+/// Gives tonic one connection. tonic would reconnect by itself, and requests would then run before a `Hello`.
 struct Connector<S> {
     /// `None` once the connector was called.
-    opening: Option<Opening<S>>,
+    io: Option<S>,
     /// Cancelled when the connection has ended or a second one is asked for.
     over: CancellationToken,
 }
 
-impl<S: AsyncRead + AsyncWrite + Send + 'static> Service<Uri> for Connector<S> {
+impl<S> Service<Uri> for Connector<S> {
     type Response = TokioIo<Stream<S, DropGuard>>;
     type Error = ConnectError;
-    type Future = Opening<Self::Response>;
+    type Future = Ready<Result<Self::Response, ConnectError>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let (opening, over) = (self.opening.take(), self.over.clone());
-        Box::pin(async move {
-            let Some(opening) = opening else {
-                // The connection accepts no more requests, although its streams may keep it open.
-                over.cancel();
-                return Err(ConnectError::Over);
-            };
-            let io = opening.await?;
-            Ok(TokioIo::new(Stream::new(io, over.drop_guard())))
-        })
+        // The second call drops the guard: the connection accepts no more requests, although its streams may keep it open.
+        let held = self.over.clone().drop_guard();
+        ready(self.io.take().map(|io| TokioIo::new(Stream { io, held })).ok_or(ConnectError::Over))
     }
 }
 

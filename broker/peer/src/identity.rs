@@ -6,7 +6,7 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 /// Role of the holder of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub(super) enum Role {
     /// A broker of the cluster.
     Broker,
     /// The operator.
@@ -15,7 +15,7 @@ pub enum Role {
 
 impl Role {
     /// Returns the URI that the certificate of this role carries in the cluster with this uid.
-    pub fn uri(self, cluster_uid: &str) -> String {
+    pub(super) fn uri(self, cluster_uid: &str) -> String {
         match self {
             Self::Broker => names::broker_uri(cluster_uid),
             Self::Operator => names::operator_uri(cluster_uid),

@@ -14,18 +14,18 @@ use arc_swap::ArcSwapOption;
 use covey_contract::config::Peers;
 use covey_contract::proto::HelloReply;
 use covey_raft::{ChannelError, Channels, Purpose};
+use covey_rpc::{Client, Liveness};
 use covey_types::{NodeId, Ordinal};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 
 use super::client::{self, ConnectError, Dial, Place};
+use super::protocol::Protocol;
 use super::tls::Tls;
 
 /// Pause after the first failed attempt, and the least time between two connections.
@@ -34,9 +34,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of `Hello`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pings of [`Purpose::Watch`] in the time by which one may be late.
+const WATCH_PINGS: u32 = 5;
 
 /// Sends `Hello` to the peer with the given ordinal over a new connection, and returns its reply.
-pub type Greet = dyn Fn(Ordinal, Channel) -> BoxFuture<'static, Result<HelloReply, Status>> + Send + Sync;
+pub type Greet = dyn Fn(Ordinal, Client) -> BoxFuture<'static, Result<HelloReply, Status>> + Send + Sync;
 
 /// Error of [`Pool::channel`].
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +76,7 @@ struct Inner {
     dial: Box<Dial>,
     /// Host names and ports of the peers.
     peers: Peers,
-    /// Time after which a peer is gone that does not reply.
+    /// A peer is gone if its ping is late by this time.
     watch_timeout: Duration,
     /// Sends `Hello`.
     greet: Box<Greet>,
@@ -95,11 +97,9 @@ struct Slot {
 
 /// A connection on which `Hello` was accepted.
 struct Ready {
-    channel: Channel,
+    channel: Client,
     /// Node id from the reply to `Hello`.
     node: NodeId,
-    /// Cancelled when the connection has ended.
-    over: CancellationToken,
 }
 
 /// Pause before the next attempt.
@@ -118,13 +118,13 @@ impl std::fmt::Debug for Pool {
 }
 
 impl Pool {
-    /// Creates a pool without connections. A peer is gone ([`Channels::ended`]) if it does not reply to a ping for
+    /// Creates a pool without connections. A peer is gone ([`Channels::ended`]) if its ping is late by
     /// `watch_timeout`. `greet` sends `Hello` on each new connection.
     pub fn new(
         tls: Tls,
         peers: Peers,
         watch_timeout: Duration,
-        greet: impl Fn(Ordinal, Channel) -> BoxFuture<'static, Result<HelloReply, Status>> + Send + Sync + 'static,
+        greet: impl Fn(Ordinal, Client) -> BoxFuture<'static, Result<HelloReply, Status>> + Send + Sync + 'static,
     ) -> Self {
         Self::with_dial(client::over_tls(tls), peers, watch_timeout, Box::new(greet))
     }
@@ -132,7 +132,7 @@ impl Pool {
     /// Creates a pool whose connections are the byte streams that `open` returns for the port of a peer. For simulations:
     /// the pool checks no certificate.
     pub fn over_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
-        open: impl Fn(u16) -> BoxFuture<'static, Result<S, ConnectError>> + Send + Sync + 'static,
+        open: impl Fn(u16) -> BoxFuture<'static, Result<(S, Protocol), ConnectError>> + Send + Sync + 'static,
         peers: Peers,
         watch_timeout: Duration,
         greet: Box<Greet>,
@@ -154,7 +154,7 @@ impl Pool {
         node: Option<NodeId>,
         ordinal: Ordinal,
         purpose: Purpose,
-    ) -> BoxFuture<'_, Result<Channel, Error>> {
+    ) -> BoxFuture<'_, Result<Client, Error>> {
         Box::pin(async move { Ok(self.ready(node, ordinal, purpose).await?.channel.clone()) })
     }
 
@@ -194,19 +194,14 @@ impl Pool {
 }
 
 impl Channels for Pool {
-    fn channel(
-        &self,
-        node: NodeId,
-        ordinal: Ordinal,
-        purpose: Purpose,
-    ) -> BoxFuture<'_, Result<Channel, ChannelError>> {
+    fn channel(&self, node: NodeId, ordinal: Ordinal, purpose: Purpose) -> BoxFuture<'_, Result<Client, ChannelError>> {
         // The inherent method, not this one.
         Box::pin(async move { self.channel(Some(node), ordinal, purpose).await.map_err(Into::into) })
     }
 
     fn ended(&self, node: NodeId, ordinal: Ordinal) -> BoxFuture<'_, Result<(), ChannelError>> {
         Box::pin(async move {
-            self.ready(Some(node), ordinal, Purpose::Watch).await?.over.cancelled().await;
+            self.ready(Some(node), ordinal, Purpose::Watch).await?.channel.ended().await;
             Ok(())
         })
     }
@@ -214,7 +209,7 @@ impl Channels for Pool {
 
 impl Slot {
     fn ready(&self) -> Option<Arc<Ready>> {
-        self.ready.load_full().filter(|ready| !ready.over.is_cancelled())
+        self.ready.load_full().filter(|ready| !ready.channel.has_ended())
     }
 }
 
@@ -233,7 +228,8 @@ impl Inner {
         }
         match self.attempt(slot, ordinal, purpose).await {
             Ok(ready) => {
-                info!(ordinal = ordinal.get(), ?purpose, node = %ready.node, "connected to a peer");
+                let protocol = ready.channel.protocol();
+                info!(ordinal = ordinal.get(), ?purpose, node = %ready.node, protocol, "connected to a peer");
                 let ready = Arc::new(ready);
                 slot.ready.store(Some(ready.clone()));
                 // A pause after a success as well, in case the connection ends immediately.
@@ -280,8 +276,11 @@ impl Inner {
     ) -> Result<Ready, Error> {
         let host = self.peers.host_of(ordinal.get()).into();
         let port = self.peers.port_of(self.peers.port, ordinal.get());
-        let watch = (purpose == Purpose::Watch).then_some(self.watch_timeout);
-        let (channel, over) = (self.dial)(Place { host, port, called_from }, watch).await?;
+        let liveness = match purpose {
+            Purpose::Watch => Liveness { interval: self.watch_timeout / WATCH_PINGS, timeout: self.watch_timeout },
+            _ => Liveness::DEFAULT,
+        };
+        let channel = (self.dial)(Place { host, port, called_from }, liveness).await?;
         let reply =
             timeout(HELLO_TIMEOUT, (self.greet)(ordinal, channel.clone())).await.map_err(|_| Error::HelloTimedOut)?;
         let reply = reply.map_err(|status| Error::Hello(Box::new(status)))?;
@@ -291,6 +290,6 @@ impl Inner {
         if !reply.refused.is_empty() {
             return Err(Error::Refused(reply.refused));
         }
-        Ok(Ready { channel, node: NodeId::new(reply.node_id), over })
+        Ok(Ready { channel, node: NodeId::new(reply.node_id) })
     }
 }

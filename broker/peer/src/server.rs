@@ -1,33 +1,30 @@
-//! Serves gRPC to clients of one role.
+//! Accepts the connections of other brokers on one port, and those of the operator on another.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::Request;
-use axum::middleware::{self, Next};
-use axum::response::{IntoResponse as _, Response};
-use covey_contract::proto::HelloRequest;
 use covey_contract::rate::{LogLimit, PROBLEM_BYTES, cut};
 use covey_contract::strangers::{MAX_STRANGERS, Strangers};
+use covey_rpc::{Caller, Liveness, Service, grpc_routes};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tracing::{debug, warn};
 
 use super::identity::{self, Role};
+use super::protocol::{CONNECTION_WINDOW, Protocol, STREAM_WINDOW};
 use super::stream::{Stream, tune};
 use super::tls::Tls;
 
@@ -37,116 +34,97 @@ const PENDING_RESETS: usize = 4096;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, for example for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Time for requests in progress after shutdown began. Streams do not end by themselves.
+/// Time for gRPC requests in progress after shutdown began. Streams do not end by themselves.
 const GRACE: Duration = Duration::from_secs(2);
-/// Interval of HTTP/2 pings.
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Time to wait for the reply to a ping before the connection is closed.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// HTTP/2 receive window of a stream in bytes.
-const STREAM_WINDOW: u32 = 4 << 20;
-/// HTTP/2 receive window of the connection in bytes.
-const CONNECTION_WINDOW: u32 = 32 << 20;
-/// Path of the only call that is allowed before `Hello` was accepted.
-const HELLO_PATH: &str = "/covey.v1.Peer/Hello";
 
-/// The client of a connection, stored in the extensions of its requests.
-#[derive(Debug, Clone)]
-pub struct Caller {
+/// Serves until shutdown, and fails if the gRPC server fails.
+type Serving = BoxFuture<'static, Result<(), tonic::transport::Error>>;
+
+/// A connection whose client is authenticated.
+#[derive(Debug)]
+pub struct Accepted<S> {
+    /// Its byte stream.
+    pub io: S,
     /// Address of the client.
-    address: SocketAddr,
-    /// The accepted `Hello`; `None` before, and after a refused one. Shared by all requests of the connection.
-    hello: Arc<Mutex<Option<HelloRequest>>>,
+    pub address: SocketAddr,
+    /// The protocol on which both ends have agreed.
+    pub protocol: Protocol,
 }
 
-impl Caller {
-    fn new(address: SocketAddr) -> Self {
-        Self { address, hello: Arc::new(Mutex::new(None)) }
-    }
-
-    /// Returns the client that sent the request.
-    ///
-    /// # Errors
-    /// Fails if the request was not served by [`serve`].
-    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
-        request.extensions().get::<Self>().cloned().ok_or_else(|| Status::internal("connection is not known"))
-    }
-
-    /// Returns the address of the client.
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Allows all calls on the connection. The service calls it when it accepts a `Hello`.
-    pub fn accept(&self, hello: HelloRequest) {
-        *self.hello.lock() = Some(hello);
-    }
-
-    /// Refuses new calls on the connection until another `Hello` is accepted. Calls and streams in progress go on. The service
-    /// calls it when it refuses a `Hello`.
-    pub fn revoke(&self) {
-        *self.hello.lock() = None;
-    }
-
-    /// Returns the accepted `Hello`; `None` if none was accepted, or if it was revoked.
-    pub fn hello(&self) -> Option<HelloRequest> {
-        self.hello.lock().clone()
-    }
-}
-
-/// Serves `routes` until shutdown to clients whose certificate has `role`. For brokers, every call but `Hello` is
-/// refused until the service has accepted a `Hello` on the connection by [`Caller::accept`].
+/// Serves the other brokers of the cluster until shutdown.
 ///
 /// # Errors
 /// Fails if the server fails.
-pub fn serve(
-    listener: TcpListener,
-    tls: Tls,
-    role: Role,
-    routes: Routes,
-    shutdown: CancellationToken,
-) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-    Box::pin(async move {
-        let (sender, incoming) = mpsc::channel(MAX_STRANGERS);
-        // In this task, so that a panic reaches its supervisor.
-        let accepting = async {
-            shutdown.run_until_cancelled(Box::pin(accept(listener, tls, role, sender))).await;
-            std::future::pending().await
-        };
-        tokio::select! {
-            result = serve_streams(incoming, role, routes, shutdown.clone()) => result,
-            never = accepting => never,
-        }
-    })
+pub fn serve_peers(listener: TcpListener, tls: Tls, service: Arc<dyn Service>, shutdown: CancellationToken) -> Serving {
+    let (sender, incoming) = mpsc::channel(MAX_STRANGERS);
+    let serving = serve_streams(incoming, service, shutdown.clone());
+    beside(serving, accept(listener, tls, Role::Broker, sender), shutdown)
 }
 
-/// The part of [`serve`] behind the handshake: serves byte streams, each with the address of its client. The caller has made
-/// sure that those clients have `role`.
+/// Serves `routes` to the operator until shutdown.
+///
+/// # Errors
+/// Fails if the server fails.
+pub fn serve_admin(listener: TcpListener, tls: Tls, routes: Routes, shutdown: CancellationToken) -> Serving {
+    let (sender, incoming) = mpsc::channel(MAX_STRANGERS);
+    let incoming = ReceiverStream::new(incoming).map(|Accepted { io, .. }| Stream { io, held: () });
+    beside(serve_grpc(incoming, routes, shutdown.clone()), accept(listener, tls, Role::Operator, sender), shutdown)
+}
+
+/// The part of [`serve_peers`] behind the handshake. The caller has made sure that the clients are brokers of the cluster.
 ///
 /// # Errors
 /// Fails if the server fails.
 pub fn serve_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
-    incoming: mpsc::Receiver<(S, SocketAddr)>,
-    role: Role,
+    mut incoming: mpsc::Receiver<Accepted<S>>,
+    service: Arc<dyn Service>,
+    shutdown: CancellationToken,
+) -> Serving {
+    let (to_grpc, grpc) = mpsc::channel(1);
+    let dispatching = async move {
+        let mut connections = JoinSet::new();
+        while let Some(Accepted { io, address, protocol }) = incoming.recv().await {
+            while connections.try_join_next().is_some() {}
+            let caller = Caller::new(Arc::clone(&service), address);
+            match protocol {
+                Protocol::Frames => drop(connections.spawn(caller.serve_frames(io))),
+                // Fails only if the server has stopped.
+                Protocol::Grpc => drop(to_grpc.send(Stream { io, held: caller }).await),
+            }
+        }
+    };
+    beside(serve_grpc(ReceiverStream::new(grpc), grpc_routes(), shutdown.clone()), dispatching, shutdown)
+}
+
+/// Runs the source of a server's connections until shutdown, in the server's task, so that a panic reaches its supervisor.
+fn beside(serving: Serving, source: impl Future + Send + 'static, shutdown: CancellationToken) -> Serving {
+    let source = async move {
+        shutdown.run_until_cancelled(Box::pin(source)).await;
+        std::future::pending().await
+    };
+    Box::pin(async move {
+        tokio::select! {
+            result = serving => result,
+            never = source => never,
+        }
+    })
+}
+
+fn serve_grpc<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, T: Clone + Send + Sync + Unpin + 'static>(
+    incoming: impl futures::Stream<Item = Stream<S, T>> + Send + 'static,
     routes: Routes,
     shutdown: CancellationToken,
-) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+) -> Serving {
     Box::pin(async move {
-        let routes = match role {
-            Role::Broker => Routes::from(routes.into_axum_router().layer(middleware::from_fn(require_hello))),
-            Role::Operator => routes,
-        };
-        let incoming =
-            ReceiverStream::new(incoming).map(|(io, address)| io::Result::Ok(Stream::new(io, Caller::new(address))));
         let serving = Server::builder()
             // Peers are trusted. A busy node cancels many calls at once, and the connection must survive that.
             .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS))
-            .http2_keepalive_interval(Some(KEEP_ALIVE))
-            .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
+            .http2_keepalive_interval(Some(Liveness::DEFAULT.interval))
+            .http2_keepalive_timeout(Some(Liveness::DEFAULT.timeout))
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned());
+            .serve_with_incoming_shutdown(incoming.map(io::Result::Ok), shutdown.clone().cancelled_owned());
         tokio::select! {
             result = serving => result,
             () = async { shutdown.cancelled().await; tokio::time::sleep(GRACE).await } => Ok(()),
@@ -154,20 +132,8 @@ pub fn serve_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     })
 }
 
-/// Refuses every call but `Hello` until a `Hello` was accepted on the connection.
-async fn require_hello(request: Request, next: Next) -> Response {
-    let greeted = request.extensions().get::<Caller>().is_some_and(|caller| caller.hello.lock().is_some());
-    if greeted || request.uri().path() == HELLO_PATH {
-        next.run(request).await
-    } else {
-        Status::failed_precondition("hello was not accepted on this connection")
-            .into_http::<axum::body::Body>()
-            .into_response()
-    }
-}
-
 /// Accepts connections and sends them to the server after their handshake.
-async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sender<(TlsStream<TcpStream>, SocketAddr)>) {
+async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sender<Accepted<TlsStream<TcpStream>>>) {
     let (mut handshakes, lines) = (Strangers::default(), Arc::new(LogLimit::default()));
     loop {
         let (socket, address) = match listener.accept().await {
@@ -184,8 +150,9 @@ async fn accept(listener: TcpListener, tls: Tls, role: Role, sender: mpsc::Sende
         let greeting = async move {
             match timeout(HANDSHAKE_TIMEOUT, handshake(socket, &tls, role)).await {
                 Ok(Ok(io)) => {
+                    let protocol = Protocol::agreed(io.get_ref().1);
                     // Fails only if the server has stopped.
-                    sender.send((io, address)).await.ok();
+                    sender.send(Accepted { io, address, protocol }).await.ok();
                 }
                 Ok(Err(error)) => log_refusal(&lines, address, &error, role),
                 Err(_) => debug!(%address, "tls handshake timed out"),

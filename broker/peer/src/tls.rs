@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::identity::{self, Role};
+use super::protocol::Protocol;
 
 /// Interval between reads of the directory.
 const POLL: Duration = Duration::from_secs(5);
@@ -201,7 +202,7 @@ fn build_client(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ShortChains(verifier)))
         .with_client_auth_cert(chain, key)?;
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = Protocol::offered();
     config.resumption = Resumption::disabled();
     Ok(config)
 }
@@ -216,7 +217,7 @@ fn build_server(
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(ShortChains(verifier)))
         .with_single_cert(chain, key)?;
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = Protocol::offered();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)

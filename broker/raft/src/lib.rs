@@ -6,7 +6,7 @@
 //! ```text
 //!  propose ─► queue ─► openraft ─► segment log, fsync ─► commit ─► StateMachine::apply ─► effects, answer
 //!                         │  ▲                                          │
-//!                         ▼  │ gRPC: Raft, Append, Snapshot             └─► checkpoint, later ─► purge of the log
+//!                         ▼  │ calls: Raft, Append, Snapshot            └─► checkpoint, later ─► purge of the log
 //!                        peers
 //! ```
 //!
@@ -69,7 +69,7 @@ use retention::Volume;
 use state_store::StateStore;
 
 pub use leadership::{unless_replaced, until_replaced};
-pub use network::{MAX_MESSAGE, transfer_time};
+pub use network::transfer_time;
 pub use proposals::Pipeline;
 pub use recovery::take_over;
 pub use rows::Rows;

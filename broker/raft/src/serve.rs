@@ -1,22 +1,20 @@
-//! Requests between nodes: handlers of the peer gRPC service, and calls to the leader of a group.
+//! Requests between nodes: handlers of the peer service, and calls to the leader of a group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use covey_contract::proto;
-use covey_contract::proto::peer_client::PeerClient;
+use covey_rpc::{Client, Messages};
 use covey_types::{GroupId, NodeId};
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
 use tonic::Status;
-use tonic::transport::Channel;
 
 use super::RaftGroups;
 use super::group::Group;
 use super::leadership::unless_replaced;
-use super::network::{forward, peer_client, server};
+use super::network::{forward, server};
 use super::types::{ProposeError, Purpose, ReadError, Response};
 
 fn group_id(group: u32) -> GroupId {
@@ -34,7 +32,7 @@ impl RaftGroups {
         self.group(group_id(group)).ok_or_else(|| Status::not_found("the group does not run on this node"))
     }
 
-    /// Handles gRPC `Raft`: votes, leadership transfers, and heartbeats of earlier versions. The caller has authenticated the peer as a
+    /// Handles `Raft`: votes, leadership transfers, and heartbeats of earlier versions. The caller has authenticated the peer as a
     /// member.
     ///
     /// # Errors
@@ -46,14 +44,11 @@ impl RaftGroups {
         })
     }
 
-    /// Handles gRPC `Append`: log entries or heartbeats of one group, answered in order. The stream of replies ends with a status
+    /// Handles `Append`: log entries or heartbeats of one group, answered in order. The stream of replies ends with a status
     /// for another node id, an unknown group or a malformed first request, and if the engine has stopped.
-    pub fn serve_append(
-        &self,
-        mut requests: BoxStream<'static, Result<proto::RaftRequest, Status>>,
-    ) -> BoxStream<'static, Result<proto::RaftReply, Status>> {
+    pub fn serve_append(&self, mut requests: Messages<proto::RaftRequest>) -> Messages<proto::RaftReply> {
         let this = self.clone();
-        // The first request may come long after the stream was opened; the response headers must not wait for it.
+        // The first request may come long after the stream was opened.
         let replies = futures::stream::once(async move {
             let Some(first) = requests.next().await else { return futures::stream::empty().boxed() };
             let opened = async {
@@ -66,14 +61,14 @@ impl RaftGroups {
         replies.flatten().boxed()
     }
 
-    /// Handles gRPC `Snapshot`; answers when the snapshot is installed.
+    /// Handles `Snapshot`; answers when the snapshot is installed.
     ///
     /// # Errors
     /// Returns a status for another node id, an unknown group, a damaged or incomplete snapshot, and if the engine has
     /// stopped.
     pub fn serve_snapshot(
         &self,
-        mut chunks: BoxStream<'static, Result<proto::SnapshotChunk, Status>>,
+        mut chunks: Messages<proto::SnapshotChunk>,
     ) -> BoxFuture<'_, Result<proto::RaftReply, Status>> {
         Box::pin(async move {
             let first = chunks.next().await.ok_or_else(|| Status::invalid_argument("the stream has no chunk"))??;
@@ -82,23 +77,21 @@ impl RaftGroups {
         })
     }
 
-    /// Handles gRPC `Propose`: a command that another node forwards to the leader.
+    /// Handles `Propose`: a command that another node forwards to the leader.
     pub fn serve_propose(&self, request: proto::ProposeRequest) -> BoxFuture<'_, proto::ProposeReply> {
         Box::pin(async move { forward::propose_reply(self.propose(group_id(request.group), request.command).await) })
     }
 
-    /// Handles gRPC `ReadIndex`: a read index for another node.
+    /// Handles `ReadIndex`: a read index for another node.
     pub fn serve_read_index(&self, request: proto::ReadIndexRequest) -> BoxFuture<'_, proto::ReadIndexReply> {
         Box::pin(async move { forward::read_index_reply(&self.read_index(group_id(request.group)).await) })
     }
 
-    async fn leader_client(&self, group: &Group, leader: NodeId) -> Option<PeerClient<Channel>> {
+    async fn leader_client(&self, group: &Group, leader: NodeId) -> Option<Client> {
         let status = group.status();
         let member = status.voters.get(&leader).or_else(|| status.learners.get(&leader))?;
         let channel = self.inner.shared.channels.channel(leader, member.ordinal, Purpose::Data).await;
-        let channel =
-            channel.inspect_err(|error| tracing::debug!(%leader, %error, "failed to connect to the leader")).ok()?;
-        Some(peer_client(channel))
+        channel.inspect_err(|error| tracing::debug!(%leader, %error, "failed to connect to the leader")).ok()
     }
 
     /// Proposes a command here or at the leader, following its hints; each node is asked once. There is no timeout:
@@ -117,9 +110,9 @@ impl RaftGroups {
                     if leader == self.node() {
                         return group.propose(command.clone(), None).await;
                     }
-                    let mut peer = self.leader_client(&group, leader).await.ok_or(ProposeError::NotLeader(next))?;
+                    let peer = self.leader_client(&group, leader).await.ok_or(ProposeError::NotLeader(next))?;
                     let request = proto::ProposeRequest { group: u32::from(id.get()), command: command.clone() };
-                    forward::read_propose(peer.propose(request).await.map(tonic::Response::into_inner))
+                    forward::read_propose(peer.propose(request).await)
                 };
                 let result = unless_replaced(self.leadership(id), leader, asking).await.ok_or(ProposeError::Unknown)?;
                 match result {
@@ -145,9 +138,9 @@ impl RaftGroups {
                     if leader == self.node() {
                         return group.read_index().await;
                     }
-                    let mut peer = self.leader_client(&group, leader).await.ok_or(ReadError::NotLeader(next))?;
+                    let peer = self.leader_client(&group, leader).await.ok_or(ReadError::NotLeader(next))?;
                     let request = proto::ReadIndexRequest { group: u32::from(id.get()) };
-                    forward::read_read_index(peer.read_index(request).await.map(tonic::Response::into_inner))
+                    forward::read_read_index(peer.read_index(request).await)
                 };
                 let result = unless_replaced(self.leadership(id), leader, asking).await.ok_or(ReadError::NoQuorum)?;
                 match result {

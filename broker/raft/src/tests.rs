@@ -4,12 +4,12 @@ use std::path::Path;
 
 use covey_contract::proto;
 use covey_log::segment::{self, Record};
+use covey_rpc::Client;
 use covey_types::Ordinal;
 use futures::StreamExt as _;
 use futures::future::pending;
 use openraft::EntryPayload;
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
 
 use super::*;
 use crate::raft::{
@@ -26,7 +26,7 @@ const MAX_LOG_BEHIND: u64 = 16 << 10;
 struct NoPeers;
 
 impl Channels for NoPeers {
-    fn channel(&self, _: NodeId, _: Ordinal, _: Purpose) -> BoxFuture<'_, Result<Channel, ChannelError>> {
+    fn channel(&self, _: NodeId, _: Ordinal, _: Purpose) -> BoxFuture<'_, Result<Client, ChannelError>> {
         Box::pin(pending())
     }
 

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_rpc::Client;
 use covey_types::{GroupId, NodeId, Ordinal};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tonic::transport::Channel;
 
 use super::raft::DecodeError;
 use super::rows::Rows;
@@ -57,8 +57,7 @@ pub trait Channels: Send + Sync + 'static {
     ///
     /// # Errors
     /// Resolves to an error if the node is not reachable or not authenticated.
-    fn channel(&self, node: NodeId, ordinal: Ordinal, purpose: Purpose)
-    -> BoxFuture<'_, Result<Channel, ChannelError>>;
+    fn channel(&self, node: NodeId, ordinal: Ordinal, purpose: Purpose) -> BoxFuture<'_, Result<Client, ChannelError>>;
 
     /// Resolves when the node does not answer any more: connects for [`Purpose::Watch`] if needed, and waits for the end of
     /// that connection. The end of a process is noticed at once, that of a machine or a network after a time-out of pings.

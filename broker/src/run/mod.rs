@@ -22,7 +22,7 @@ use covey_mqtt::listener::Listener;
 use covey_mqtt::scheduler::Class;
 use covey_mqtt::session::Sessions as _;
 use covey_node::{self as node, Identity, Membership, Node, StartOptions};
-use covey_peer::{self as peer, Pool, Role, Tls, TlsError};
+use covey_peer::{self as peer, Pool, Tls, TlsError};
 use covey_raft::{StartError, Tuning};
 use covey_supervise::{Supervisor, count_panics};
 use covey_types::Ordinal;
@@ -424,8 +424,8 @@ impl Broker {
 
     fn serve_peers(&self, address: SocketAddr, membership: Arc<Membership>, tls: &Tls) -> Result<(), Error> {
         let listener = listen(address)?;
-        let routes = node::peer_services(&self.node, membership);
-        let serving = peer::serve(listener, tls.clone(), Role::Broker, routes, self.process.stop.clone());
+        let service = node::peer_service(&self.node, membership);
+        let serving = peer::serve_peers(listener, tls.clone(), service, self.process.stop.clone());
         self.process.spawn("peer port", complain("peer", serving));
         Ok(())
     }
@@ -441,7 +441,7 @@ impl Broker {
         let inspect = InspectService { node: self.node.clone(), access: backend.access.clone() };
         let service = AdminService { node: self.node.clone(), membership, backend: Arc::new(backend) };
         let routes = service.into_routes().add_service(InspectServer::new(inspect));
-        let serving = peer::serve(listener, tls, Role::Operator, routes, self.process.stop.clone());
+        let serving = peer::serve_admin(listener, tls, routes, self.process.stop.clone());
         self.process.spawn("admin port", complain("admin", serving));
         Ok(())
     }

@@ -52,10 +52,10 @@ async fn ask_all(port: u16, credentials: &Credentials) -> Vec<Result<String, adm
     answers
 }
 
-/// Returns the number of brokers that complete a handshake on their peer port: only then they miss the greeting.
+/// Returns the number of brokers that complete a handshake on their peer port: only then do they answer that it lacks the admin service.
 async fn accepting(credentials: &Credentials) -> usize {
     let errors = ask_all(names::PORT_PEER, credentials).await.into_iter().filter_map(Result::err);
-    errors.filter(|error| error.to_string().contains("hello was not accepted")).count()
+    errors.filter(|error| format!("{error:?}").contains("Unimplemented")).count()
 }
 
 /// Mounts the next certificates that the operator writes, and returns them once all brokers use them. Kubelets deliver them at

@@ -9,12 +9,12 @@ use std::time::Duration;
 use covey_contract::{names, proto};
 use covey_log::marker::{self, Claimed};
 use covey_log::segment::{Log, Position};
+use covey_rpc::Client;
 use covey_types::{NodeId, Ordinal};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
-use tonic::transport::Channel;
 use tracing::warn;
 use uuid::Uuid;
 
@@ -246,11 +246,10 @@ impl Identity {
     ///
     /// # Errors
     /// Resolves to the status of a failed call. A refusal is part of the reply.
-    pub fn greet(self: &Arc<Self>, channel: Channel) -> BoxFuture<'static, Result<proto::HelloReply, Status>> {
+    pub fn greet(self: &Arc<Self>, peer: Client) -> BoxFuture<'static, Result<proto::HelloReply, Status>> {
         let identity = self.clone();
         Box::pin(async move {
-            let mut peer = proto::peer_client::PeerClient::new(channel);
-            let reply = peer.hello(identity.hello()).await.map(tonic::Response::into_inner)?;
+            let reply = peer.hello(identity.hello()).await?;
             if reply.left {
                 identity.on_left();
             }

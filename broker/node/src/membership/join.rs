@@ -122,15 +122,14 @@ impl Membership {
     }
 
     async fn ask_to_join(&self, ordinal: Ordinal) -> Option<proto::JoinReply> {
-        let channel = self.pool.channel(None, ordinal, Purpose::Data).await.ok()?;
+        let peer = self.pool.channel(None, ordinal, Purpose::Data).await.ok()?;
         let request = proto::JoinRequest {
             node_id: self.identity.node().get(),
             ordinal: self.identity.ordinal().get(),
             incarnation: self.identity.incarnation(),
         };
-        let mut peer = proto::peer_client::PeerClient::new(channel);
         let reply = timeout(self.node.config.fence.lease * ANSWER_LEASES, peer.join(request)).await;
-        reply.ok()?.ok().map(tonic::Response::into_inner)
+        reply.ok()?.ok()
     }
 
     /// Returns what the other nodes answered last to this one, which asks to join; empty once its disk belongs to a cluster.

@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use covey_contract::proto::{AwaitRouteRequest, Frame, peer_client::PeerClient};
-use covey_raft::{Channels, MAX_MESSAGE, Purpose, RaftGroups, unless_replaced};
+use covey_contract::proto::{AwaitRouteRequest, Frame};
+use covey_raft::{Channels, Purpose, RaftGroups, unless_replaced};
+use covey_rpc::Client;
 use covey_types::{GroupId, NodeId, ShardId};
-use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
-use tokio::sync::{mpsc, oneshot};
-use tonic::transport::Channel;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::channel::outgoing;
 use crate::frame;
@@ -22,6 +21,10 @@ use crate::lease::{Grant, Renewal, Report, Request};
 use crate::shard::{FromShard, Inbound, LeaderEnd, LinkId};
 use crate::state::MetaReplica;
 use crate::transient::{PeerDialer, Stream};
+
+/// Most calls that wait for a route at the meta leader. Each change of routes makes one, and all of them wait for the lease of a dead node. They
+/// must not use up the calls of their connection, which also carries the renewals.
+const MAX_ROUTE_CALLS: usize = 256;
 
 /// The report of each other member; `None` for one that was not reached.
 pub(crate) type Reports = BTreeMap<NodeId, Option<Report>>;
@@ -44,6 +47,8 @@ pub(crate) struct Network {
     links: AtomicU64,
     /// Set when another node asks this one for a lease or forwards a command.
     is_called: AtomicBool,
+    /// Has [`MAX_ROUTE_CALLS`] permits.
+    route_calls: Semaphore,
 }
 
 impl std::fmt::Debug for Network {
@@ -70,6 +75,7 @@ impl Network {
             grantor,
             links: AtomicU64::new(1),
             is_called: AtomicBool::new(false),
+            route_calls: Semaphore::new(MAX_ROUTE_CALLS),
         })
     }
 
@@ -85,10 +91,9 @@ impl Network {
 
     /// Returns a client of the node's peer service, over the connection for data; `None` if the node is not a member
     /// or not reachable.
-    async fn peer(&self, node: NodeId) -> Option<PeerClient<Channel>> {
+    async fn peer(&self, node: NodeId) -> Option<Client> {
         let ordinal = self.meta.state.read().member(node)?.ordinal;
-        let channel = self.channels.channel(node, ordinal, Purpose::Data).await.ok()?;
-        Some(PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
+        self.channels.channel(node, ordinal, Purpose::Data).await.ok()
     }
 
     /// Asks the lease grantor of this node; `None` if this node does not lead meta or has no majority.
@@ -105,7 +110,7 @@ impl Network {
             return self.ask_grantor(|answer| Request::Renew(renewal, answer)).await;
         }
         let answer = self.peer(leader).await?.renew(frame::encode(&renewal)).await.ok()?;
-        frame::decode(answer.get_ref()).ok()
+        frame::decode(&answer).ok()
     }
 
     /// Asks all other members for their reports. A member that does not answer within `timeout` has `None`.
@@ -117,7 +122,7 @@ impl Network {
 
     async fn report(&self, node: NodeId) -> Option<Report> {
         match self.peer(node).await?.renew(Frame::default()).await {
-            Ok(answer) => frame::decode(answer.get_ref()).ok(),
+            Ok(answer) => frame::decode(&answer).ok(),
             // A version without reports takes the question for an unreadable renewal. It was reached nevertheless.
             Err(status) => (status.code() == tonic::Code::InvalidArgument).then(Report::default),
         }
@@ -132,6 +137,7 @@ impl Network {
             if leader == self.node {
                 return self.ask_grantor(|answer| Request::AwaitRoute(index, answer)).await;
             }
+            let _permit = self.route_calls.acquire().await.ok()?;
             self.peer(leader).await?.await_route(AwaitRouteRequest { index }).await.ok().map(|_| ())
         };
         // A leader that lost its majority does not answer.
@@ -157,10 +163,10 @@ impl Network {
 impl PeerDialer for Network {
     fn dial(&self, node: NodeId) -> BoxFuture<'_, Option<Stream>> {
         Box::pin(async move {
-            let mut peer = self.peer(node).await?;
+            let peer = self.peer(node).await?;
             let (to, frames) = mpsc::unbounded_channel::<Frame>();
-            let from = peer.transient(outgoing(frames)).await.ok()?.into_inner();
-            Some(Stream { to, from: from.boxed() })
+            let from = peer.transient(outgoing(frames)).await.ok()?;
+            Some(Stream { to, from })
         })
     }
 }

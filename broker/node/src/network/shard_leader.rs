@@ -28,7 +28,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const VOTER_PAUSE: Duration = Duration::from_millis(20);
 /// Pause before each question to another member. It leads only while the voters change.
 const MEMBER_PAUSE: Duration = Duration::from_millis(250);
-/// Time for which a successor is sought after the leader has failed to answer pings. If it stays silent, its link ends by then.
+/// Time for which a successor is sought after the pings of the leader have stopped. If it stays silent, its link ends by then.
 const SUSPICION: Duration = Duration::from_secs(3);
 
 impl ShardDialer for Network {
@@ -96,7 +96,7 @@ impl Network {
         }
     }
 
-    /// Resolves when `leader` has failed to answer pings and another node answers in its place; never on a node with a replica. Lost
+    /// Resolves when the pings of `leader` have stopped and another node answers in its place; never on a node with a replica. Lost
     /// pings alone must not end the link, because the node would send all again over a network that may be saturated.
     async fn until_successor_answers(&self, shard: ShardId, attach: &ToShard, leader: NodeId) {
         let Some(ordinal) = self.meta.state.read().member(leader).map(|member| member.ordinal) else { return };
@@ -126,7 +126,7 @@ impl Network {
         let (to, frames) = mpsc::unbounded_channel();
         let frames = outgoing(frames).map(|(frame, _charge)| frame::encode(&frame));
         let opening = async { self.peer(node).await?.shard(frames).await.ok() };
-        let answers = timeout(OPEN_TIMEOUT, opening).await.ok()??.into_inner();
+        let answers = timeout(OPEN_TIMEOUT, opening).await.ok()??;
         let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::receive(answer).ok());
         Some(Link { to: LinkSender::Remote(to), from: from.boxed() }).filter(|link| link.to.send(attach.clone()))
     }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use covey_contract::proto::peer_client::PeerClient;
 use covey_contract::proto::{Frame, HelloReply, HelloRequest};
 use covey_peer::Pool;
 use covey_raft::Purpose;
@@ -15,7 +14,7 @@ use crate::test_cluster::{TestCluster, within};
 /// Says hello as each of these starts of one disk, and returns whether a call was served after it. Returns `None` if a stall
 /// breaks the connection.
 async fn served_after(pool: &Pool, starts: [u64; 3]) -> Option<Vec<bool>> {
-    let mut peer = PeerClient::new(pool.channel(None, Ordinal::new(0), Purpose::Data).await.ok()?);
+    let peer = pool.channel(None, Ordinal::new(0), Purpose::Data).await.ok()?;
     let mut served = Vec::new();
     for incarnation in starts {
         peer.hello(HelloRequest { node_id: 99, ordinal: 1, incarnation, ..HelloRequest::default() }).await.ok()?;

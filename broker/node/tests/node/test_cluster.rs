@@ -15,9 +15,9 @@ use covey_log::marker::{Directory, Expected};
 use covey_log::segment::{Log, Options};
 use covey_mqtt::session::{ConnectRequest, Connected, Delivery, Event, Message, Session, Sessions, Subscription};
 use covey_node::{
-    Identity, Membership, Node, NodeSession, NodeSessions, Observer, StartOptions, peer_services, recover, start,
+    Identity, Membership, Node, NodeSession, NodeSessions, Observer, StartOptions, peer_service, recover, start,
 };
-use covey_peer::{Pool, Role, Tls, serve};
+use covey_peer::{Pool, Tls, serve_peers};
 use covey_raft::Tuning;
 use covey_supervise::Supervisor;
 use covey_types::{GroupId, Ordinal};
@@ -274,8 +274,7 @@ impl TestCluster {
         .unwrap();
         let port = self.config.peers.port_of(self.config.peers.port, ordinal);
         let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], port))).await.unwrap();
-        let routes = peer_services(&node, membership.clone());
-        tokio::spawn(serve(listener, tls, Role::Broker, routes, shutdown.clone()));
+        tokio::spawn(serve_peers(listener, tls, peer_service(&node, membership.clone()), shutdown.clone()));
         let sessions = node.sessions();
         self.nodes[ordinal as usize] = Some(Running { node, membership, sessions, log, shutdown });
     }

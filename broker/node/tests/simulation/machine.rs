@@ -8,14 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::extract::Request;
-use axum::middleware::{self, Next};
-use axum::response::Response;
 use covey_contract::config::Config;
 use covey_log::marker::{Directory, Expected};
 use covey_log::segment::{Expect, Log, OpenError, Options, Writer};
-use covey_node::{Identity, Node, Observer, Obsolete, StartOptions, Started, peer_services, recover, start};
-use covey_peer::{Pool, Role, serve_streams};
+use covey_node::{Identity, Node, Observer, Obsolete, StartOptions, Started, peer_service, recover, start};
+use covey_peer::{Pool, serve_streams};
 use covey_raft::Tuning;
 use covey_supervise::Supervisor;
 use covey_types::Ordinal;
@@ -29,6 +26,7 @@ use crate::files;
 use crate::history::count;
 use crate::network::Network;
 use crate::scheduler::{Scheduler, now, once_in};
+use crate::snapshots;
 
 /// State of the pod of a machine. A process starts only while it is `Running`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -395,20 +393,9 @@ async fn serve(options: StartOptions, how: Start, network: Network, ordinal: usi
     }
     let shutdown = options.shutdown.clone();
     let (node, membership) = start(options).await.unwrap();
-    let routes =
-        peer_services(&node, membership.clone()).into_axum_router().layer(middleware::from_fn(count_snapshots));
+    let service = Arc::new(snapshots::Counting(peer_service(&node, membership.clone())));
     started.set((node, membership)).unwrap();
-    serve_streams(network.listen(ordinal), Role::Broker, routes.into(), shutdown).await.unwrap();
-}
-
-async fn count_snapshots(request: Request, next: Next) -> Response {
-    let is_snapshot = request.uri().path().ends_with("/Snapshot");
-    let response = next.run(request).await;
-    // Only a call that failed has its status in the head.
-    if is_snapshot && !response.headers().contains_key("grpc-status") {
-        count("snapshots received");
-    }
-    response
+    serve_streams(network.listen(ordinal), service, shutdown).await.unwrap();
 }
 
 /// The checker judges by what clients see.

@@ -33,6 +33,7 @@ mod resubscribe;
 mod retained_limit;
 mod scheduler;
 mod schedules;
+mod snapshots;
 mod subscription_limit;
 mod timers;
 mod world;
@@ -58,7 +59,8 @@ const EXPECTED: &[&str] = &[
     "crashes",
     faults::PARTITIONS,
     "takeovers",
-    "snapshots received",
+    snapshots::RECEIVED,
+    network::GRPC_CONNECTIONS,
     "lost disks",
     "disks rolled back",
     "flipped bits",

@@ -9,13 +9,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use covey_peer::ConnectError;
+use covey_peer::{Accepted, ConnectError, Protocol};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
 use crate::history;
 use crate::scheduler::{TICK, now};
+
+pub(crate) const GRPC_CONNECTIONS: &str = "gRPC connections";
 
 /// The ordinals of a sender and a receiver.
 pub(crate) type Link = (usize, usize);
@@ -28,7 +30,9 @@ pub(crate) struct Network(Arc<Mutex<State>>);
 struct State {
     /// Longest time that a write takes on a link that is not slow.
     delay: Duration,
-    listeners: BTreeMap<usize, mpsc::Sender<(Socket, SocketAddr)>>,
+    /// See [`Plan::without_frames`](crate::plan::Plan::without_frames).
+    without_frames: Option<usize>,
+    listeners: BTreeMap<usize, mpsc::Sender<Accepted<Socket>>>,
     /// Open pipes by number. Those of one connection differ in the lowest bit.
     pipes: BTreeMap<u64, Pipe>,
     /// Number of the next pipe.
@@ -51,11 +55,11 @@ struct Pipe {
 }
 
 impl Network {
-    pub(crate) fn new(delay: Duration) -> Self {
-        Self(Arc::new(Mutex::new(State { delay, ..State::default() })))
+    pub(crate) fn new(delay: Duration, without_frames: Option<usize>) -> Self {
+        Self(Arc::new(Mutex::new(State { delay, without_frames, ..State::default() })))
     }
 
-    pub(crate) fn listen(&self, ordinal: usize) -> mpsc::Receiver<(Socket, SocketAddr)> {
+    pub(crate) fn listen(&self, ordinal: usize) -> mpsc::Receiver<Accepted<Socket>> {
         let (listener, incoming) = mpsc::channel(128);
         let former = self.0.lock().listeners.insert(ordinal, listener);
         drop(former);
@@ -63,7 +67,7 @@ impl Network {
     }
 
     /// Waits until both directions carry bytes, and connects. Fails if no process listens.
-    pub(crate) async fn connect(self, from: usize, to: usize) -> Result<Socket, ConnectError> {
+    pub(crate) async fn connect(self, from: usize, to: usize) -> Result<(Socket, Protocol), ConnectError> {
         let links = [(from, to), (to, from)];
         tokio::time::sleep(TICK).await;
         while links.iter().any(|link| self.0.lock().cut.get(link) > Some(&now())) {
@@ -73,9 +77,18 @@ impl Network {
         let socket = |pipe, arrived| Socket { network: self.clone(), pipe, arrived, unread: Bytes::new() };
         let (near, far) = (socket(there.0, back.1), socket(back.0, there.1));
         let address = SocketAddr::from(([127, 0, 1, from.try_into().unwrap()], 0));
+        let protocol = if self.0.lock().without_frames.is_some_and(|node| [from, to].contains(&node)) {
+            history::count(GRPC_CONNECTIONS);
+            Protocol::Grpc
+        } else {
+            Protocol::Frames
+        };
         let listener = self.0.lock().listeners.get(&to).cloned();
-        let is_accepted = listener.is_some_and(|listener| listener.try_send((far, address)).is_ok());
-        is_accepted.then_some(near).ok_or_else(|| ConnectError::Connect(io::ErrorKind::ConnectionRefused.into()))
+        let is_accepted =
+            listener.is_some_and(|listener| listener.try_send(Accepted { io: far, address, protocol }).is_ok());
+        is_accepted
+            .then_some((near, protocol))
+            .ok_or_else(|| ConnectError::Connect(io::ErrorKind::ConnectionRefused.into()))
     }
 
     /// Holds up the bytes of a link, at least until then.

@@ -45,6 +45,8 @@ pub(crate) struct Plan {
     pub(crate) write_time: Duration,
     /// Longest time that bytes take from one node to another.
     pub(crate) link_delay: Duration,
+    /// Ordinal of a node whose connections use gRPC, as in an upgrade from a version without frames.
+    pub(crate) without_frames: Option<usize>,
     /// Pace of the clients between faults.
     pub(crate) pace: Pace,
     /// Most messages that a publisher sends at once.
@@ -139,6 +141,7 @@ impl Plan {
             nodes,
             write_time: time([4, 10, 25]),
             link_delay: time([5, 5, 20]),
+            without_frames: (seed % 11 == 6).then_some(0),
             pace: if is_long { Pace::CALM } else { Pace(rng.random_range(2..=6)) },
             burst: if is_long { 3 } else { pick(&[6, 16, 16], rng) },
             formation: if schedule.is_some() { formation::without_faults } else { formation_of(seed) },

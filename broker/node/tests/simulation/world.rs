@@ -57,7 +57,7 @@ impl World {
             Some(Subject::SubscriptionLimit) => config.mqtt.max_buffered_bytes = subscription_limit::BUDGET_BYTES,
             Some(Subject::Timers | Subject::Recovery) | None => {}
         }
-        let (config, network) = (Arc::new(config), Network::new(plan.link_delay));
+        let (config, network) = (Arc::new(config), Network::new(plan.link_delay, plan.without_frames));
         let machines = (0..nodes)
             .map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), plan.write_time, root))
             .collect();

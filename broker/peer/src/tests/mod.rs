@@ -1,6 +1,7 @@
 //! TCP connections over loopback, with generated certificates.
 
 mod chains;
+mod versions;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,15 +13,14 @@ use std::time::Duration;
 use covey_contract::config::Peers;
 use covey_contract::names;
 use covey_contract::proto::peer_client::PeerClient;
-use covey_contract::proto::peer_server::{Peer, PeerServer};
 use covey_contract::proto::{
-    AwaitRouteReply, AwaitRouteRequest, Frame, HelloReply, HelloRequest, JoinReply, JoinRequest, ProposeReply,
-    ProposeRequest, RaftReply, RaftRequest, ReadIndexReply, ReadIndexRequest, SnapshotChunk,
+    AwaitRouteReply, AwaitRouteRequest, Frame, HelloReply, HelloRequest, RaftReply, SnapshotChunk,
 };
 use covey_raft::Purpose;
+use covey_rpc::{Client, Liveness, Messages, Service};
 use covey_types::{NodeId, Ordinal};
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
 use hyper_util::rt::TokioIo;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use rustls::RootCertStore;
@@ -30,12 +30,12 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_stream::Empty;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Status};
 
+use super::identity::Role;
 use super::*;
 
 /// Ordinal of the peer; the port in the test does not depend on it.
@@ -81,7 +81,7 @@ impl Authority {
     }
 }
 
-/// A broker that answers `Hello` and `AwaitRoute`.
+/// A broker that answers `Hello`, reads snapshots, and echoes `AwaitRoute` and `Shard`.
 struct Node {
     id: u64,
     ordinal: Ordinal,
@@ -89,60 +89,25 @@ struct Node {
     hellos: Arc<AtomicUsize>,
 }
 
-type Nothing<T> = Empty<Result<T, Status>>;
-
 #[tonic::async_trait]
-impl Peer for Node {
-    type AppendStream = Nothing<RaftReply>;
-    type ShardStream = Nothing<Frame>;
-    type TransientStream = Nothing<Frame>;
-
-    async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
+impl Service for Node {
+    fn hello(&self, _: HelloRequest, _: SocketAddr) -> HelloReply {
         self.hellos.fetch_add(1, Ordering::SeqCst);
-        let caller = Caller::of(&request)?;
         let refused = if self.refuse { "not today".to_owned() } else { String::new() };
-        if !self.refuse {
-            caller.accept(request.into_inner());
-        }
-        Ok(Response::new(HelloReply {
-            refused,
-            node_id: self.id,
-            ordinal: Some(self.ordinal.get()),
-            ..HelloReply::default()
-        }))
+        HelloReply { refused, node_id: self.id, ordinal: Some(self.ordinal.get()), ..HelloReply::default() }
     }
 
-    async fn await_route(&self, request: Request<AwaitRouteRequest>) -> Result<Response<AwaitRouteReply>, Status> {
-        let hello = Caller::of(&request)?.hello().unwrap_or_default();
-        Ok(Response::new(AwaitRouteReply { error: hello.node_id.to_string() }))
+    async fn await_route(&self, request: AwaitRouteRequest) -> Result<AwaitRouteReply, Status> {
+        Ok(AwaitRouteReply { error: request.index.to_string() })
     }
 
-    async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        Err(Status::unimplemented(""))
+    async fn snapshot(&self, chunks: Messages<SnapshotChunk>) -> Result<RaftReply, Status> {
+        chunks.count().await;
+        Ok(RaftReply::default())
     }
-    async fn raft(&self, _: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn append(&self, _: Request<Streaming<RaftRequest>>) -> Result<Response<Nothing<RaftReply>>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn snapshot(&self, _: Request<Streaming<SnapshotChunk>>) -> Result<Response<RaftReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn propose(&self, _: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn read_index(&self, _: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn shard(&self, _: Request<Streaming<Frame>>) -> Result<Response<Nothing<Frame>>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn renew(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn transient(&self, _: Request<Streaming<Frame>>) -> Result<Response<Nothing<Frame>>, Status> {
-        Err(Status::unimplemented(""))
+
+    fn shard(&self, frames: Messages<Frame>) -> Messages<Frame> {
+        frames
     }
 }
 
@@ -164,8 +129,10 @@ async fn start_node(tls: &Tls, role: Role, node: Node, address: &str) -> Server 
     let hellos = node.hellos.clone();
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone().drop_guard();
-    let routes = Routes::new(PeerServer::new(node));
-    tokio::spawn(serve(listener, tls.clone(), role, routes, shutdown));
+    tokio::spawn(match role {
+        Role::Broker => serve_peers(listener, tls.clone(), Arc::new(node), shutdown),
+        Role::Operator => serve_admin(listener, tls.clone(), Routes::default(), shutdown),
+    });
     Server { address, hellos, stop }
 }
 
@@ -179,20 +146,16 @@ fn pool(tls: &Tls, server: &Server) -> Pool {
 
 fn pool_of(tls: &Tls, peers: Peers) -> Pool {
     Pool::new(tls.clone(), peers, WATCH_TIMEOUT, |_, channel| {
-        async move {
-            let hello = HelloRequest { node_id: 42, ..HelloRequest::default() };
-            Ok(PeerClient::new(channel).hello(hello).await?.into_inner())
-        }
-        .boxed()
+        async move { channel.hello(HelloRequest::default()).await }.boxed()
     })
 }
 
-async fn call(channel: Channel) -> Result<String, Status> {
-    Ok(PeerClient::new(channel).await_route(AwaitRouteRequest { index: 1 }).await?.into_inner().error)
+async fn call(channel: Client) -> Result<String, Status> {
+    Ok(channel.await_route(AwaitRouteRequest { index: 42 }).await?.error)
 }
 
 /// Retries until there is an answer, because the pool pauses between attempts.
-async fn eventually(pool: &Pool) -> Channel {
+async fn eventually(pool: &Pool) -> Client {
     for _ in 0..200 {
         match pool.channel(None, FIRST, Purpose::Data).await {
             Ok(channel) => return channel,
@@ -209,7 +172,8 @@ async fn a_greeted_channel_is_kept_and_purposes_are_apart() {
     let pool = pool(&tls, &server);
     for purpose in [Purpose::Data, Purpose::Data, Purpose::Raft, Purpose::Snapshot] {
         let channel = pool.channel(Some(NodeId::new(7)), FIRST, purpose).await.unwrap();
-        assert_eq!(call(channel).await.unwrap(), "42", "the server knows who said hello");
+        assert_eq!(channel.protocol(), "frames");
+        assert_eq!(call(channel).await.unwrap(), "42");
     }
     assert_eq!(server.hellos.load(Ordering::SeqCst), 3);
     let other = pool.channel(Some(NodeId::new(8)), FIRST, Purpose::Data).await;
@@ -224,7 +188,7 @@ async fn nothing_runs_before_hello() {
     let tls = Authority::new().broker(UID);
     let server = start_broker(&tls).await;
     let place = client::Place { host: "127.0.0.1".into(), port: server.address.port(), called_from: None };
-    let (channel, _) = client::over_tls(tls)(place, None).await.unwrap();
+    let channel = client::over_tls(tls)(place, Liveness::DEFAULT).await.unwrap();
     assert_eq!(call(channel).await.unwrap_err().code(), Code::FailedPrecondition);
 }
 
@@ -281,8 +245,16 @@ async fn another_cluster_of_the_same_ca_is_refused_by_both_sides() {
     assert!(reaches(&ca.folder(&[&names::broker_uri("u-2")]), &server).await);
 }
 
-/// Returns whether the service answers a client with the files of this directory that checks nothing but the CA.
+/// Returns whether the server answers a client with the files of this directory.
 async fn reaches(dir: &TempDir, server: &Server) -> bool {
+    let Some(mut client) = grpc_client(dir, server).await else { return false };
+    let status = client.await_route(AwaitRouteRequest::default()).await.unwrap_err();
+    // The answers of the peer port and of the admin port.
+    matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented)
+}
+
+/// Connects a generated client that offers only HTTP/2, and checks nothing but the CA.
+async fn grpc_client(dir: &TempDir, server: &Server) -> Option<PeerClient<Channel>> {
     let read = |file: &str| std::fs::read(dir.path().join(file)).unwrap();
     let chain = CertificateDer::pem_slice_iter(&read(names::TLS_CERT)).map(Result::unwrap).collect();
     let mut roots = RootCertStore::empty();
@@ -295,10 +267,7 @@ async fn reaches(dir: &TempDir, server: &Server) -> bool {
 
     let connector = Raw { config: Arc::new(config), address: server.address };
     let endpoint = tonic::transport::Endpoint::from_static("http://peer");
-    match endpoint.connect_with_connector(connector).await {
-        Ok(channel) => !matches!(call(channel).await, Err(status) if status.code() != Code::FailedPrecondition),
-        Err(_) => false,
-    }
+    endpoint.connect_with_connector(connector).await.ok().map(PeerClient::new)
 }
 
 struct Raw {
@@ -379,7 +348,6 @@ async fn a_lost_connection_is_greeted_again() {
     let old = eventually(&pool).await;
     let address = server.address.to_string();
     drop(server.stop);
-    // The graceful shutdown of the server closes an idle connection.
     while pool.is_connected(FIRST, Purpose::Data) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

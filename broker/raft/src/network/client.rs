@@ -1,15 +1,12 @@
 //! Sends the Raft requests of one group to one peer. openraft creates an instance per peer and purpose.
 
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use covey_contract::proto;
-use covey_contract::proto::peer_client::PeerClient;
 use covey_types::{GroupId, NodeId};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, try_join};
@@ -24,7 +21,6 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::super::driver::{Snapshot, blocking};
@@ -38,7 +34,7 @@ use super::heartbeat::HeartbeatStream;
 use super::pipeline::{Appended, Closing, Outgoing, Window, incoming};
 use super::rate::Rate;
 use super::wire::StreamReply;
-use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE, peer_client};
+use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 
 /// Pause after a peer was not reachable.
 const BACKOFF: Duration = Duration::from_millis(50);
@@ -132,13 +128,13 @@ pub(super) fn failed(status: &Status) -> RpcError {
 }
 
 impl Client {
-    async fn peer(&self, purpose: Purpose) -> Result<PeerClient<Channel>, RpcError> {
+    async fn peer(&self, purpose: Purpose) -> Result<covey_rpc::Client, RpcError> {
         // A node that still loads other groups answers no call. If it won an election, the others could not use their leader.
         if !self.factory.context.loaded.load(Ordering::Relaxed) {
             return Err(unreachable(&std::io::Error::other("this node is still loading its groups")));
         }
         let channel = self.factory.context.channels.channel(self.target, self.member.ordinal, purpose).await;
-        channel.map(peer_client).map_err(|error| unreachable(&error))
+        channel.map_err(|error| unreachable(&error))
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<Types> {
@@ -183,9 +179,9 @@ impl Client {
         let is_candidate = matches!(kind, KIND_VOTE | KIND_PRE_VOTE);
         let entries = async { if is_candidate { self.peer(Purpose::Entries).await.map(drop) } else { Ok(()) } };
         let exchange = async {
-            let (mut peer, ()) = try_join(self.peer(Purpose::Raft), entries).await?;
+            let (peer, ()) = try_join(self.peer(Purpose::Raft), entries).await?;
             let reply = peer.raft(request).await.map_err(|status| failed(&status))?;
-            read_reply(&reply.into_inner())
+            read_reply(&reply)
         };
         match timeout(limit, exchange).await {
             Ok(result) => result,
@@ -195,9 +191,9 @@ impl Client {
 
     async fn open_append(&self, requests: Outgoing, window: Closing) -> Result<BoxStream<'static, Appended>, RpcError> {
         let overdue = self.timed_out(RPCTypes::AppendEntries, APPEND_LIMIT);
-        let mut peer = self.peer(Purpose::Entries).await?;
+        let peer = self.peer(Purpose::Entries).await?;
         let replies = match timeout(APPEND_LIMIT, peer.append(requests)).await {
-            Ok(Ok(replies)) => replies.into_inner(),
+            Ok(Ok(replies)) => replies,
             Ok(Err(status)) => return Err(failed(&status)),
             Err(_) => return Err(overdue.into()),
         };
@@ -212,7 +208,7 @@ impl Client {
     }
 
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, RpcError> {
-        let mut peer = self.peer(Purpose::Snapshot).await?;
+        let peer = self.peer(Purpose::Snapshot).await?;
         let _transfer = Arc::clone(&self.factory.marks.transfers);
         let group = u32::from(self.factory.group.get());
         let (from, to) = (self.factory.context.node.get(), self.target.get());
@@ -223,7 +219,7 @@ impl Client {
             *noted.lock() = Instant::now();
             proto::SnapshotChunk { group, from, header: Bytes::new(), data, to }
         });
-        let chunks = Chunks(futures::stream::iter([first]).chain(rest).boxed());
+        let chunks = futures::stream::iter([first]).chain(rest).boxed();
         let mut call = std::pin::pin!(peer.snapshot(chunks));
         let answer = loop {
             match timeout(SNAPSHOT_LIMIT / 4, &mut call).await {
@@ -234,18 +230,7 @@ impl Client {
                 Err(_) => (),
             }
         };
-        read_reply(&answer.map_err(|status| failed(&status))?.into_inner())
-    }
-}
-
-/// A boxed stream in a type of its own, because the compiler cannot prove a bare one to be `Send` across the call.
-struct Chunks(BoxStream<'static, proto::SnapshotChunk>);
-
-impl futures::Stream for Chunks {
-    type Item = proto::SnapshotChunk;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.poll_next_unpin(context)
+        read_reply(&answer.map_err(|status| failed(&status))?)
     }
 }
 

@@ -107,7 +107,7 @@ impl Window {
         self.state.lock().unanswered.front().map(|sent| sent.at.elapsed().saturating_sub(transfer_time(sent.bytes)))
     }
 
-    /// Polls the input in place of the sending direction, which HTTP/2 does not poll while the link is full. The input keeps the request.
+    /// Polls the input in place of the sending direction, which the connection does not poll while the link is full. The input keeps the request.
     fn finish_read(&self) {
         // `change` wakes the sending direction, whose next poll gives the input its waker back.
         self.change(|state| {

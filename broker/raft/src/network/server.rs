@@ -1,4 +1,4 @@
-//! Answers the Raft requests of other nodes. The node's gRPC service calls it after the peer was authenticated.
+//! Answers the Raft requests of other nodes. The node's service calls it after the peer was authenticated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -107,7 +107,7 @@ where
         }
         reply::<StreamReply>(&result.map_err(Into::into))
     };
-    // The answers wait, and not the requests: unread ones would use up the window of the connection, which the other groups share.
+    // The answers wait, and not the requests: unread ones would count in the window of the connection, which the other groups share.
     let backlog = Arc::clone(&group.backlog);
     let when_room = move |answer| {
         let room = has_entries.load(Relaxed).then(|| Arc::clone(&backlog));

@@ -7,19 +7,16 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use covey_contract::config::{Raft as Timing, Storage};
-use covey_contract::proto::peer_server::PeerServer;
-use futures::TryStreamExt;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Server;
 
 use covey_log::segment;
-use covey_raft::{ChangeError, MAX_MESSAGE, Member, Options, RaftGroups, Rows, StateMachine, StoreError, Tuning};
+use covey_raft::{ChangeError, Member, Options, RaftGroups, Rows, StateMachine, StoreError, Tuning};
+use covey_rpc::Caller;
 use covey_supervise::Supervisor;
 use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 
@@ -254,16 +251,14 @@ impl TestCluster {
         let cluster = cluster.await?;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.net.addresses.write().insert(ordinal, listener.local_addr().unwrap());
-        let service = Service { cluster: cluster.clone(), net: Arc::clone(&self.net), node: id };
-        let service = PeerServer::new(service).max_decoding_message_size(MAX_MESSAGE);
+        let service = Arc::new(Service { cluster: cluster.clone(), net: Arc::clone(&self.net), node: id });
         let stop_server = CancellationToken::new();
-        let stopped = stop_server.clone().cancelled_owned();
+        let stopped = stop_server.clone();
         let server = tokio::spawn(async move {
-            let incoming = TcpListenerStream::new(listener).inspect_ok(|stream| stream.set_nodelay(true).unwrap());
-            let serving = Server::builder().add_service(service).serve_with_incoming(incoming);
-            tokio::select! {
-                result = serving => result.unwrap(),
-                () = stopped => (),
+            while let Some(accepted) = stopped.run_until_cancelled(listener.accept()).await {
+                let (socket, address) = accepted.unwrap();
+                socket.set_nodelay(true).unwrap();
+                tokio::spawn(Caller::new(service.clone(), address).serve_frames(socket));
             }
         });
         self.nodes.insert(id, TestNode { cluster, ordinal, log, syncs, applies, contents, server, stop_server });

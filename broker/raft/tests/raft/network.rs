@@ -7,16 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use covey_contract::proto;
-use covey_contract::proto::peer_server::Peer;
 use covey_raft::{ChannelError, Channels, Purpose, RaftGroups};
+use covey_rpc::{Client, Liveness, Messages};
 use covey_types::{NodeId, Ordinal};
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
 use parking_lot::{Mutex, RwLock};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
 
 /// Addresses of the nodes, and which of them are isolated.
 #[derive(Default)]
@@ -64,16 +63,11 @@ impl Net {
 pub(crate) struct Wire {
     pub(crate) net: Arc<Net>,
     pub(crate) node: u64,
-    pub(crate) cached: Mutex<BTreeMap<(u32, Purpose), (SocketAddr, Channel)>>,
+    pub(crate) cached: Mutex<BTreeMap<(u32, Purpose), (SocketAddr, Client)>>,
 }
 
 impl Channels for Wire {
-    fn channel(
-        &self,
-        node: NodeId,
-        ordinal: Ordinal,
-        purpose: Purpose,
-    ) -> BoxFuture<'_, Result<Channel, ChannelError>> {
+    fn channel(&self, node: NodeId, ordinal: Ordinal, purpose: Purpose) -> BoxFuture<'_, Result<Client, ChannelError>> {
         self.net.asked.fetch_add(1, Ordering::Relaxed);
         let ordinal = ordinal.get();
         Box::pin(async move {
@@ -87,11 +81,14 @@ impl Channels for Wire {
             let address = *self.net.addresses.read().get(&ordinal).ok_or("no address")?;
             if let Some((known, channel)) = self.cached.lock().get(&(ordinal, purpose))
                 && *known == address
+                && !channel.has_ended()
             {
                 return Ok(channel.clone());
             }
-            let endpoint = Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(Duration::from_secs(1));
-            let channel = endpoint.connect().await?;
+            let socket = TcpStream::connect(address).await?;
+            socket.set_nodelay(true)?;
+            let channel = Client::over_frames(socket, Liveness::DEFAULT);
+            channel.hello(proto::HelloRequest::default()).await?;
             self.cached.lock().insert((ordinal, purpose), (address, channel.clone()));
             Ok(channel)
         })
@@ -125,41 +122,23 @@ pub(crate) struct Service {
     pub(crate) node: u64,
 }
 
-type Frames = BoxStream<'static, Result<proto::Frame, Status>>;
-
-fn unused<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("not in this test"))
-}
-
 #[tonic::async_trait]
-impl Peer for Service {
-    type AppendStream = BoxStream<'static, Result<proto::RaftReply, Status>>;
-    type ShardStream = Frames;
-    type TransientStream = Frames;
-
-    async fn hello(&self, _: Request<proto::HelloRequest>) -> Result<Response<proto::HelloReply>, Status> {
-        unused()
+impl covey_rpc::Service for Service {
+    fn hello(&self, _: proto::HelloRequest, _: SocketAddr) -> proto::HelloReply {
+        proto::HelloReply::default()
     }
 
-    async fn join(&self, _: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
-        unused()
-    }
-
-    async fn raft(&self, request: Request<proto::RaftRequest>) -> Result<Response<proto::RaftReply>, Status> {
-        let request = request.into_inner();
+    async fn raft(&self, request: proto::RaftRequest) -> Result<proto::RaftReply, Status> {
         let from = request.from;
         self.net.check(from, self.node)?;
         let reply = self.cluster.serve_raft(request).await?;
         self.net.check(from, self.node)?;
-        Ok(Response::new(reply))
+        Ok(reply)
     }
 
-    async fn append(
-        &self,
-        request: Request<Streaming<proto::RaftRequest>>,
-    ) -> Result<Response<Self::AppendStream>, Status> {
+    fn append(&self, requests: Messages<proto::RaftRequest>) -> Messages<proto::RaftReply> {
         let (net, node) = (Arc::clone(&self.net), self.node);
-        let requests = request.into_inner().then(move |request| {
+        let requests = requests.then(move |request| {
             let net = Arc::clone(&net);
             async move {
                 let request = request?;
@@ -176,52 +155,27 @@ impl Peer for Service {
             net.check(node, node)?;
             if net.loses_answers.load(Ordering::Relaxed) { Err(Status::unavailable("lost")) } else { reply }
         });
-        Ok(Response::new(replies.boxed()))
+        replies.boxed()
     }
 
-    async fn snapshot(
-        &self,
-        request: Request<Streaming<proto::SnapshotChunk>>,
-    ) -> Result<Response<proto::RaftReply>, Status> {
+    async fn snapshot(&self, chunks: Messages<proto::SnapshotChunk>) -> Result<proto::RaftReply, Status> {
         self.net.snapshots_sent.fetch_add(1, Ordering::Relaxed);
         let (net, node) = (Arc::clone(&self.net), self.node);
-        let chunks = request.into_inner().map(move |chunk| {
+        let chunks = chunks.map(move |chunk| {
             let chunk = chunk?;
             net.check(chunk.from, node)?;
             Ok(chunk)
         });
-        self.cluster.serve_snapshot(chunks.boxed()).await.map(Response::new)
+        self.cluster.serve_snapshot(chunks.boxed()).await
     }
 
-    async fn propose(&self, request: Request<proto::ProposeRequest>) -> Result<Response<proto::ProposeReply>, Status> {
+    async fn propose(&self, request: proto::ProposeRequest) -> Result<proto::ProposeReply, Status> {
         self.net.check(self.node, self.node)?;
-        Ok(Response::new(self.cluster.serve_propose(request.into_inner()).await))
+        Ok(self.cluster.serve_propose(request).await)
     }
 
-    async fn read_index(
-        &self,
-        request: Request<proto::ReadIndexRequest>,
-    ) -> Result<Response<proto::ReadIndexReply>, Status> {
+    async fn read_index(&self, request: proto::ReadIndexRequest) -> Result<proto::ReadIndexReply, Status> {
         self.net.check(self.node, self.node)?;
-        Ok(Response::new(self.cluster.serve_read_index(request.into_inner()).await))
-    }
-
-    async fn shard(&self, _: Request<Streaming<proto::Frame>>) -> Result<Response<Frames>, Status> {
-        unused()
-    }
-
-    async fn renew(&self, _: Request<proto::Frame>) -> Result<Response<proto::Frame>, Status> {
-        unused()
-    }
-
-    async fn transient(&self, _: Request<Streaming<proto::Frame>>) -> Result<Response<Frames>, Status> {
-        unused()
-    }
-
-    async fn await_route(
-        &self,
-        _: Request<proto::AwaitRouteRequest>,
-    ) -> Result<Response<proto::AwaitRouteReply>, Status> {
-        unused()
+        Ok(self.cluster.serve_read_index(request).await)
     }
 }
