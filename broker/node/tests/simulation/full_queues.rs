@@ -23,8 +23,8 @@ const PAYLOAD_BYTES: usize = 24 << 10;
 const CAPACITY: usize = 5;
 /// Value of `sessions.maxQueuedBytes`. It has room for more than 1,500 small messages.
 pub(crate) const QUEUE_BYTES: usize = CAPACITY * PAYLOAD_BYTES + PAYLOAD_BYTES / 2;
-/// The part of `sessions.maxQueuedBytesPerUser` in each shard. A backlog takes messages until it has seven eighths of it. Each client has
-/// its own user.
+/// The part of `sessions.maxQueuedBytesPerUser` in each shard. A backlog takes messages until it has seven eighths of it. Each of
+/// [`CLIENTS`] has its own user.
 pub(crate) const QUOTA_BYTES: usize = CAPACITY * PAYLOAD_BYTES * 8 / 7;
 /// Time for which receivers sleep during a probe. A slow disk commits all its messages in less.
 const SLEEP: Duration = Duration::from_secs(1);

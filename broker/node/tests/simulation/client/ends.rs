@@ -73,7 +73,7 @@ impl Client {
         ConnectRequest {
             client_id: text(&self.id()),
             assigned: false,
-            principal: self.id().into(),
+            principal: self.user.as_str().into(),
             version: self.version,
             clean_start: self.clean_start,
             expiry,

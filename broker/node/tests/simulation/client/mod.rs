@@ -70,6 +70,8 @@ struct Flight {
 pub(crate) struct Client {
     number: usize,
     pub(crate) role: Role,
+    /// It stays when the role changes, since a session refuses another user.
+    user: String,
     /// Of its publishes and subscriptions.
     qos: QoS,
     /// With MQTT 3.1.1 a refusal ends its connection, and it repeats the message.
@@ -127,6 +129,7 @@ impl Client {
         Self {
             number,
             role,
+            user: if role.shares_user() { "fleet".into() } else { format!("user-{number}") },
             qos,
             version: ProtocolVersion::V5,
             burst: 1,

@@ -65,6 +65,11 @@ impl Role {
         )
     }
 
+    /// Returns whether it has the same user as other clients. Their queues together stay far below any quota.
+    pub(super) fn shares_user(self) -> bool {
+        matches!(self, Self::Publisher | Self::Visitor | Self::Worker | Self::TransientWorker | Self::Device)
+    }
+
     pub(super) fn has_retained_will(self) -> bool {
         matches!(self, Self::Publisher | Self::Subscriber | Self::Visitor | Self::Device)
     }
