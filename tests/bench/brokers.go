@@ -31,7 +31,7 @@ var bench = account{user: "bench", password: "8Yq1nS0mJ6cXo2Tz"}
 type programs struct {
 	mosquitto, nats, rumqttd, covey string
 	before                          string // an earlier binary of Covey, to compare with
-	rounds                          int    // how often Covey is measured
+	rounds                          int    // how often each broker is measured
 	tls                             bool   // whether transports are compared, and not numbers of nodes
 	cgroup                          cgroup // in which Covey starts; empty for that of this program
 }
@@ -45,7 +45,17 @@ type candidate struct {
 // starter starts a broker that may use the directory, the port and the nine ports after it.
 type starter func(directory string, port int) (*running, error)
 
+// candidates returns the brokers of all rounds. A machine is faster or slower for minutes, so a single round of the
+// other brokers would shift all ratios of a run in the same direction.
 func (p programs) candidates() []candidate {
+	var all []candidate
+	for round := range max(p.rounds, 1) {
+		all = append(all, p.round(round%2 == 1)...)
+	}
+	return all
+}
+
+func (p programs) round(turned bool) []candidate {
 	all := []candidate{{nameMosquitto, p.startMosquitto}}
 	if p.nats != "" {
 		all = append(all, candidate{nameNats + oneNode, p.startNats(1)}, candidate{nameNats + threeNodes, p.startNats(3)})
@@ -56,14 +66,11 @@ func (p programs) candidates() []candidate {
 	if p.covey == "" {
 		return all
 	}
-	for round := range max(p.rounds, 1) {
-		if p.tls {
-			all = append(all, p.transports()...)
-			continue
-		}
-		for _, nodes := range []int{1, 3} {
-			all = append(all, p.binaries(nodes, round%2 == 1)...)
-		}
+	if p.tls {
+		return append(all, p.transports()...)
+	}
+	for _, nodes := range []int{1, 3} {
+		all = append(all, p.binaries(nodes, turned)...)
 	}
 	return all
 }

@@ -22,13 +22,13 @@ func TestTwoBinariesAreComparedByTheirMedians(t *testing.T) {
 	}
 }
 
-func TestEachRoundTurnsTheOrderOfTheBinaries(t *testing.T) {
+func TestEachRoundHasAllBrokersAndTurnsTheOrderOfTheBinaries(t *testing.T) {
 	var names []string
 	for _, c := range (programs{covey: "now", before: "before", rounds: 2}).candidates() {
 		names = append(names, c.name)
 	}
 	want := []string{"Mosquitto", "Covey before, 1 node", "Covey, 1 node", "Covey before, 3 nodes", "Covey, 3 nodes",
-		"Covey, 1 node", "Covey before, 1 node", "Covey, 3 nodes", "Covey before, 3 nodes"}
+		"Mosquitto", "Covey, 1 node", "Covey before, 1 node", "Covey, 3 nodes", "Covey before, 3 nodes"}
 	if len(names) != len(want) {
 		t.Fatal(names)
 	}

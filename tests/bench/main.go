@@ -40,7 +40,7 @@ func main() {
 	flag.StringVar(&o.programs.rumqttd, "rumqttd", "", "`binary` of tests/peers/rumqttd; empty: rumqttd is not measured")
 	flag.StringVar(&o.programs.covey, "covey", "", "Covey's `binary`; empty: Covey is not measured")
 	flag.StringVar(&o.programs.before, "before", "", "an earlier `binary` of Covey, to compare with")
-	flag.IntVar(&o.programs.rounds, "rounds", 1, "how `often` Covey is measured; the comparison takes the medians")
+	flag.IntVar(&o.programs.rounds, "rounds", 1, "how `often` each broker is measured; comparisons take the medians")
 	flag.BoolVar(&o.paired, "paired", false, "load Covey and the binary of -before at the same time, and compare only their processor time")
 	flag.BoolVar(&o.programs.tls, "tls", false, "compare one node of Covey over TCP and over TLS")
 	flag.StringVar(&o.directory, "dir", "", "`directory` for the brokers' data, on the disk to be measured")
