@@ -9,7 +9,13 @@ import (
 )
 
 // idleTime is the time over which CPU time is measured while the connections are idle.
-const idleTime = 3 * time.Second
+const idleTime = 4 * time.Second
+
+// memoryAfter is the time from the last CONNECT to the reading of the memory.
+const memoryAfter = 4 * time.Second
+
+// checkpointsAfter is the time from the last CONNECT until Covey has written its checkpoints and purged its log.
+const checkpointsAfter = 18 * time.Second
 
 // mostConnects bounds a case, so that ports do not run out.
 const mostConnects = 10_000
@@ -76,16 +82,19 @@ func idle(b *running, connections int) (memory, share float64, err error) {
 		}
 		clients = append(clients, c)
 	}
-	time.Sleep(time.Second)
+	time.Sleep(memoryAfter)
+	after, err := b.resident()
+	if err != nil {
+		return 0, 0, err
+	}
+	if b.name == nameNow {
+		time.Sleep(checkpointsAfter - memoryAfter)
+	}
 	cpu, err := b.cpu()
 	if err != nil {
 		return 0, 0, err
 	}
 	time.Sleep(idleTime)
 	cpuAfter, err := b.cpu()
-	if err != nil {
-		return 0, 0, err
-	}
-	after, err := b.resident()
 	return float64(after-before) / float64(connections), (cpuAfter - cpu).Seconds() / idleTime.Seconds(), err
 }

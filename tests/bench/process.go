@@ -16,6 +16,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 const startTimeout = 60 * time.Second
@@ -119,23 +121,14 @@ func (b *running) resident() (int64, error) {
 
 // cpu returns the CPU time of all processes so far, in user and kernel mode.
 func (b *running) cpu() (time.Duration, error) {
-	// USER_HZ is 100 on every Linux that Go runs on.
-	const tick = 10 * time.Millisecond
 	var sum time.Duration
 	for _, pid := range b.pids {
-		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-		if err != nil {
-			return 0, err
+		// The clock of clock_getcpuclockid(3). /proc counts in steps of 10 ms, which an idle broker takes in seconds.
+		var used unix.Timespec
+		if err := unix.ClockGettime(^int32(pid)<<3|2, &used); err != nil {
+			return 0, fmt.Errorf("CPU time of process %d: %w", pid, err)
 		}
-		_, rest, _ := strings.Cut(string(text), ") ")
-		fields := strings.Fields(rest)
-		for _, field := range fields[11:13] {
-			ticks, err := strconv.ParseInt(field, 10, 64)
-			if err != nil {
-				return 0, err
-			}
-			sum += time.Duration(ticks) * tick
-		}
+		sum += time.Duration(used.Nano())
 	}
 	return sum, nil
 }
