@@ -8,7 +8,7 @@ use crate::{Collected, Longest, print_medians};
 
 /// The default of `mqtt.maxRetainedBytes`.
 const LIMIT: u64 = 256 << 20;
-/// Most bytes of messages in an entry, as a node makes it.
+/// Most bytes of topics and bodies in an entry, as a node makes it.
 const ENTRY_BYTES: usize = 1 << 20;
 /// Group time in milliseconds at which all messages have expired.
 const EXPIRED: u64 = 1000;
@@ -18,7 +18,7 @@ fn entry(time: u64, writes: Vec<Write>) -> Entry {
 }
 
 fn store(state: &mut RetainedState, topic: impl Fn(u64) -> String) -> Longest {
-    let size = topic(0).len() + 100;
+    let size = 2 * topic(0).len() + 100;
     // As in a PUBLISH, the topic is near the beginning of the body.
     let body = |topic: &str| [&[0; 4], topic.as_bytes(), &[0; 96]].concat().into();
     let write = |number| Write {
