@@ -55,7 +55,9 @@ async fn ask_all(port: u16, credentials: &Credentials) -> Vec<Result<String, adm
 /// Returns the number of brokers that complete a handshake on their peer port: only then do they answer that it lacks the admin service.
 async fn accepting(credentials: &Credentials) -> usize {
     let errors = ask_all(names::PORT_PEER, credentials).await.into_iter().filter_map(Result::err);
-    errors.filter(|error| format!("{error:?}").contains("Unimplemented")).count()
+    errors
+        .filter(|error| matches!(error, admin::Error::Refused(status) if status.code() == tonic::Code::Unimplemented))
+        .count()
 }
 
 /// Mounts the next certificates that the operator writes, and returns them once all brokers use them. Kubelets deliver them at
