@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_node::{Membership, Node};
+use covey_supervise::sleep_period;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -102,7 +103,7 @@ pub(crate) struct Judge {
 impl Judge {
     /// Runs until shutdown.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
-        while shutdown.run_until_cancelled(tokio::time::sleep(JUDGE)).await.is_some() {
+        while shutdown.run_until_cancelled(sleep_period(JUDGE)).await.is_some() {
             self.judge();
         }
     }

@@ -147,8 +147,9 @@ pub async fn survey(config: &Config, name: &str) -> Result<Survey, Error> {
     };
     let tls = Tls::load(&config.paths.peer_tls, &config.cluster.uid)?;
     let greeting = hello.clone();
-    let (peers, timeout) = (config.peers.clone(), config.raft.election_max);
-    let pool = Pool::new(tls, peers, timeout, move |_, channel| Box::pin(greet(channel, greeting.clone())));
+    let pool = Pool::new(tls, config.peers.clone(), &config.raft, move |_, channel| {
+        Box::pin(greet(channel, greeting.clone()))
+    });
     let prefix = name.trim_end_matches(|digit: char| digit.is_ascii_digit());
     let others = (0..config.cluster.replicas).map(Ordinal::new).filter(|other| *other != ordinal);
     let disks = others.map(|other| disk_of(&pool, other, &hello).map(move |disk| (format!("{prefix}{other}"), disk)));

@@ -10,6 +10,7 @@ use covey_log::space::Space;
 use covey_log::spare;
 use covey_node::{DurableTotals, MemoryKind, MemoryUse, Node};
 use covey_peer::Tls;
+use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -48,7 +49,7 @@ impl Sampling {
             // First, so that the file is no step in the trend of the free space.
             self.keep_spare().await;
             self.look_at_volume(&mut is_nearly_full).await;
-            if shutdown.run_until_cancelled(tokio::time::sleep(SAMPLE)).await.is_none() {
+            if shutdown.run_until_cancelled(sleep_period(SAMPLE)).await.is_none() {
                 return;
             }
         }

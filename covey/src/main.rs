@@ -97,6 +97,7 @@ async fn run(command: Command, logging: Logging) -> anyhow::Result<ExitCode> {
     // All parts of the process use the same TLS provider.
     let installed = rustls::crypto::aws_lc_rs::default_provider().install_default();
     installed.map_err(|_| anyhow::anyhow!("failed to install the TLS provider"))?;
+    covey_supervise::align_timers();
     tokio::spawn(logging.report_dropped());
     match command {
         Command::Bench(arguments) => return bench::run(arguments, shutdown_on_signal()).await,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use covey_contract::config::Peers;
+use covey_contract::config::{Peers, Raft as Timing};
 use covey_contract::proto::HelloReply;
 use covey_raft::{ChannelError, Channels, Purpose};
 use covey_rpc::{Client, Liveness};
@@ -34,8 +34,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of `Hello`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pings of [`Purpose::Watch`] in the time by which one may be late.
-const WATCH_PINGS: u32 = 5;
 
 /// Sends `Hello` to the peer with the given ordinal over a new connection, and returns its reply.
 pub type Greet = dyn Fn(Ordinal, Client) -> BoxFuture<'static, Result<HelloReply, Status>> + Send + Sync;
@@ -76,8 +74,8 @@ struct Inner {
     dial: Box<Dial>,
     /// Host names and ports of the peers.
     peers: Peers,
-    /// A peer is gone if its ping is late by this time.
-    watch_timeout: Duration,
+    /// Pings of [`Purpose::Watch`].
+    watch: Liveness,
     /// Sends `Hello`.
     greet: Box<Greet>,
     /// Connections by ordinal and purpose.
@@ -119,14 +117,14 @@ impl std::fmt::Debug for Pool {
 
 impl Pool {
     /// Creates a pool without connections. A peer is gone ([`Channels::ended`]) if its ping is late by
-    /// `watch_timeout`. `greet` sends `Hello` on each new connection.
+    /// the mean election timeout. `greet` sends `Hello` on each new connection.
     pub fn new(
         tls: Tls,
         peers: Peers,
-        watch_timeout: Duration,
+        timing: &Timing,
         greet: impl Fn(Ordinal, Client) -> BoxFuture<'static, Result<HelloReply, Status>> + Send + Sync + 'static,
     ) -> Self {
-        Self::with_dial(client::over_tls(tls), peers, watch_timeout, Box::new(greet))
+        Self::with_dial(client::over_tls(tls), peers, timing, Box::new(greet))
     }
 
     /// Creates a pool whose connections are the byte streams that `open` returns for the port of a peer. For simulations:
@@ -134,14 +132,16 @@ impl Pool {
     pub fn over_streams<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         open: impl Fn(u16) -> BoxFuture<'static, Result<(S, Protocol), ConnectError>> + Send + Sync + 'static,
         peers: Peers,
-        watch_timeout: Duration,
+        timing: &Timing,
         greet: Box<Greet>,
     ) -> Self {
-        Self::with_dial(client::over(move |place| open(place.port)), peers, watch_timeout, greet)
+        Self::with_dial(client::over(move |place| open(place.port)), peers, timing, greet)
     }
 
-    fn with_dial(dial: Box<Dial>, peers: Peers, watch_timeout: Duration, greet: Box<Greet>) -> Self {
-        Self { inner: Arc::new(Inner { dial, peers, watch_timeout, greet, slots: Mutex::default() }) }
+    fn with_dial(dial: Box<Dial>, peers: Peers, timing: &Timing, greet: Box<Greet>) -> Self {
+        // The pings share their wake-ups with the heartbeats.
+        let watch = Liveness { interval: timing.heartbeat, timeout: (timing.election_min + timing.election_max) / 2 };
+        Self { inner: Arc::new(Inner { dial, peers, watch, greet, slots: Mutex::default() }) }
     }
 
     /// Returns a channel to the broker with the given ordinal, and connects first if there is none. If `node` is set,
@@ -277,7 +277,7 @@ impl Inner {
         let host = self.peers.host_of(ordinal.get()).into();
         let port = self.peers.port_of(self.peers.port, ordinal.get());
         let liveness = match purpose {
-            Purpose::Watch => Liveness { interval: self.watch_timeout / WATCH_PINGS, timeout: self.watch_timeout },
+            Purpose::Watch => self.watch,
             _ => Liveness::DEFAULT,
         };
         let channel = (self.dial)(Place { host, port, called_from }, liveness).await?;

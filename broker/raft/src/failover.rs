@@ -110,6 +110,7 @@ impl Group {
             return Ok(());
         }
         self.heard.forget();
+        self.quiescence.release();
         // openraft then grants the vote of this node although the lease of the leader is not over.
         let release = TransferLeaderRequest::new(vote, gone, None);
         // A refusal means that there is a new vote.

@@ -14,7 +14,7 @@ use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::network::wire::{HeartbeatReply, StreamReply};
+use super::network::wire::{Coalesced, Confirmed, HeartbeatReply, StreamReply};
 use super::raft::{
     Append, Command, Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Types, Vote, decode,
     decode_append, decode_entry, encode, encode_append, encode_entry,
@@ -117,6 +117,7 @@ fn requests(samples: &mut Samples) {
     samples.add("transfer", &transfer);
     let meta = SnapshotMeta { last_log_id: Some(id(1019)), last_membership: stored() };
     samples.add("snapshot.request", &(Vote::new_committed(1020, NODE), meta));
+    samples.add::<Coalesced>("coalesced", &vec![(GroupId::new(1030), id(1031))]);
 }
 
 fn replies(samples: &mut Samples) {
@@ -128,4 +129,5 @@ fn replies(samples: &mut Samples) {
     samples.add("vote_reply", &VoteResponse::<Types>::new(Vote::new(1023, NODE), Some(id(1024)), true));
     samples.add::<TransferLeaderResponse<Types>>("transfer_reply", &Ok(()));
     samples.add("snapshot_reply", &SnapshotResponse::<Types>::new(Vote::new(1025, NODE)));
+    samples.add::<Confirmed>("coalesced_reply", &vec![GroupId::new(1032)]);
 }

@@ -24,6 +24,7 @@ use super::log_store::LogStore;
 use super::network::client::Factory;
 use super::network::rate::Rate;
 use super::proposals::{self, PipelineState, Proposal};
+use super::quiescence::Quiescence;
 use super::raft::{LeaderId, Raft};
 use super::retention::Marks;
 use super::state_store::GroupStore;
@@ -59,6 +60,8 @@ pub(super) struct Group {
     pub(super) warned_of_snapshot: Mutex<Option<Instant>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
+    /// Whether the engine may sleep.
+    pub(super) quiescence: Arc<Quiescence>,
     /// The longest election timeout.
     pub(super) election_max: Duration,
     /// Shared with the streams to other replicas.
@@ -173,7 +176,8 @@ impl Group {
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         // Both may end before the node stops, together with their engine.
         let (supervisor, never) = (&parts.supervisor, CancellationToken::new());
-        let propose = proposals::run(raft.clone(), Arc::clone(&backlog), queue);
+        let quiescence = Arc::new(Quiescence::new(raft.clone()));
+        let propose = proposals::run(raft.clone(), Arc::clone(&backlog), Arc::clone(&quiescence), queue);
         parts.tracker.spawn(supervisor.clone().ending("proposals", never.clone(), propose));
         let election_max = Duration::from_millis(parts.config.election_timeout_max);
         let watcher = Watcher {
@@ -182,11 +186,11 @@ impl Group {
             applied_leader: progress.leader.subscribe(),
             resigned: resigned.subscribe(),
             leadership: leadership_sender,
+            quiescence: Arc::clone(&quiescence),
             election_max,
             context: Arc::clone(&parts.context),
         };
         parts.tracker.spawn(supervisor.clone().ending("leadership", never, watcher.run()));
-        let heard = Arc::new(Heard::new(election_max));
         Ok(Self {
             id,
             raft,
@@ -197,7 +201,8 @@ impl Group {
             resigned,
             lacked_room: Mutex::default(),
             warned_of_snapshot: Mutex::default(),
-            heard,
+            heard: Arc::new(Heard::new(election_max)),
+            quiescence,
             election_max,
             marks,
             machine,
@@ -258,7 +263,7 @@ impl Group {
         if !self.serves_reads {
             return Err(ReadError::Stopped);
         }
-        match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+        match self.quiescence.activate_if_slow(self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Ok((read, _applied)) => Ok(read.index()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(ReadError::NotLeader(forward.leader_id))

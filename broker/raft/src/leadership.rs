@@ -12,12 +12,13 @@ use tokio::time::{Instant, sleep};
 
 use super::formation::elected;
 use super::group::{NodeContext, chain};
+use super::quiescence::Quiescence;
 use super::raft::{LeaderId, Raft};
 use super::types::Leadership;
 
 /// Number of the longest election timeouts for which a leader may go without an answer of a majority. openraft refuses commands
 /// after one, but stays leader until it sees a higher term. With four, a busy machine does not make the node close its links.
-const QUORUM_TIMEOUTS: u32 = 4;
+pub(super) const QUORUM_TIMEOUTS: u32 = 4;
 
 /// Publishes the [`Leadership`] of one group; one task per group.
 pub(super) struct Watcher {
@@ -31,6 +32,8 @@ pub(super) struct Watcher {
     pub(super) resigned: watch::Receiver<Option<u64>>,
     /// Receives the result.
     pub(super) leadership: watch::Sender<Leadership>,
+    /// Has the confirmations that the engine does not see.
+    pub(super) quiescence: Arc<Quiescence>,
     /// The longest election timeout.
     pub(super) election_max: Duration,
     /// Options of the node.
@@ -51,7 +54,8 @@ impl Watcher {
             // With an applied entry of this leader in this term, the state machine has everything before it.
             let is_ready = state == ServerState::Leader && *self.applied_leader.borrow_and_update() == Some(leader_id);
             confirmed = is_ready.then(|| confirmed.max(self.last_confirmation()).unwrap_or_else(Instant::now));
-            let has_majority = confirmed.is_some_and(|at| at.elapsed() < self.election_max * QUORUM_TIMEOUTS);
+            let remaining = confirmed.and_then(|at| (self.election_max * QUORUM_TIMEOUTS).checked_sub(at.elapsed()));
+            let has_majority = remaining.is_some();
             let ours = has_majority && *self.resigned.borrow_and_update() != Some(leader_id.term);
             let current = Leadership { term: leader_id.term, leader, ours };
             let changed = self.leadership.send_if_modified(|last| std::mem::replace(last, current) != current);
@@ -59,7 +63,7 @@ impl Watcher {
                 tracing::warn!(group = %self.group, "no majority of the voters answers; this node stops leading the group");
             }
             // A leader that has lost its majority serves again soon after it is back.
-            let recheck = if has_majority { self.election_max } else { self.election_max / 8 };
+            let recheck = remaining.unwrap_or_default().max(self.election_max / 8);
             let alive = tokio::select! {
                 changed = server.changed() => changed.is_ok(),
                 changed = self.applied_leader.changed() => changed.is_ok(),
@@ -80,7 +84,7 @@ impl Watcher {
         if metrics.membership_config.membership().voter_ids().eq([self.context.node]) {
             return Some(Instant::now());
         }
-        Instant::now().checked_sub(metrics.last_quorum_acked?.elapsed())
+        Instant::now().checked_sub(metrics.last_quorum_acked?.elapsed()).max(self.quiescence.confirmed_by_majority())
     }
 
     fn end(&self) {

@@ -27,6 +27,7 @@ mod log_store;
 mod membership;
 mod network;
 mod proposals;
+mod quiescence;
 mod raft;
 mod recovery;
 mod retention;

@@ -64,6 +64,7 @@ impl Group {
         voters: BTreeMap<NodeId, Member>,
         learners: BTreeMap<NodeId, Member>,
     ) -> Result<(), ChangeError> {
+        self.quiescence.wake().await;
         let wanted: BTreeMap<NodeId, Member> = voters.iter().chain(&learners).map(|(id, m)| (*id, *m)).collect();
         let status = self.status();
         let known: BTreeMap<NodeId, Member> =
@@ -102,6 +103,8 @@ impl Group {
 
     /// Waits until a follower answers and lacks at most [`AT_THE_TAIL`] entries.
     async fn await_tail(&self, id: NodeId) -> Result<(), ChangeError> {
+        // The metrics of a quiescent group do not change.
+        self.quiescence.activate();
         let mut metrics = self.raft.metrics();
         loop {
             let status = self.status();

@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::RaftGroups;
 use super::backlog::Backlog;
+use super::quiescence::Quiescence;
 use super::raft::{Answer, Command, LeaderId, Raft, Written};
 use super::types::{ProposeError, Response};
 
@@ -73,7 +74,12 @@ impl Pipeline {
 }
 
 /// Proposes commands one after the other, while the backlog has room.
-pub(super) async fn run(raft: Raft, backlog: Arc<Backlog>, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+pub(super) async fn run(
+    raft: Raft,
+    backlog: Arc<Backlog>,
+    quiescence: Arc<Quiescence>,
+    mut queue: mpsc::UnboundedReceiver<Proposal>,
+) {
     while let Some(Proposal { command, pipeline, mut answer }) = queue.recv().await {
         tokio::select! {
             biased;
@@ -81,6 +87,7 @@ pub(super) async fn run(raft: Raft, backlog: Arc<Backlog>, mut queue: mpsc::Unbo
             // Its caller has timed out and may propose it again. The commands of a pipeline must have no gap.
             () = answer.closed(), if pipeline.is_none() && command.len() >= LARGE_COMMAND => continue,
         }
+        quiescence.wake().await;
         let is_running = if let Some(pipeline) = pipeline {
             write_in(&raft, pipeline, command, answer).await
         } else {

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::RaftGroups;
 use super::group::Group;
 use super::leadership::unless_replaced;
-use super::network::{forward, server};
+use super::network::{KIND_COALESCED, forward, server};
 use super::types::{ProposeError, Purpose, ReadError, Response};
 
 fn group_id(group: u32) -> GroupId {
@@ -44,7 +44,7 @@ impl RaftGroups {
         })
     }
 
-    /// Handles `Append`: log entries or heartbeats of one group, answered in order. The stream of replies ends with a status
+    /// Handles `Append`: log entries or heartbeats of one group, or coalesced heartbeats, answered in order. The stream of replies ends with a status
     /// for another node id, an unknown group or a malformed first request, and if the engine has stopped.
     pub fn serve_append(&self, mut requests: Messages<proto::RaftRequest>) -> Messages<proto::RaftReply> {
         let this = self.clone();
@@ -53,12 +53,22 @@ impl RaftGroups {
             let Some(first) = requests.next().await else { return futures::stream::empty().boxed() };
             let opened = async {
                 let first = first?;
+                if first.kind == KIND_COALESCED {
+                    return Ok(this.serve_coalesced(futures::stream::iter([Ok(first)]).chain(requests).boxed()));
+                }
                 let group = this.served(first.to, first.group)?;
                 server::append(&group, &first, requests).await
             };
             opened.await.unwrap_or_else(|status| futures::stream::iter([Err(status)]).boxed())
         });
         replies.flatten().boxed()
+    }
+
+    fn serve_coalesced(self, requests: Messages<proto::RaftRequest>) -> Messages<proto::RaftReply> {
+        let answer = move |request: proto::RaftRequest| {
+            server::coalesced(&request.payload, |group| self.served(request.to, group.get().into()).ok())
+        };
+        requests.map(move |request| answer(request?)).boxed()
     }
 
     /// Handles `Snapshot`; answers when the snapshot is installed.

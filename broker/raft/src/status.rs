@@ -39,7 +39,10 @@ impl Group {
         let replication = metrics.replication.as_ref().filter(|_| leads);
         let lag = replication.into_iter().flatten().filter(|(id, _)| **id != metrics.id);
         let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| leads && **id != metrics.id);
-        let silent = answers.filter(|(_, sent)| sent.as_ref().is_none_or(|sent| sent.elapsed() > self.election_max));
+        let unconfirmed = answers.filter(|(id, sent)| sent.is_none() || !self.quiescence.is_confirmed_by(**id));
+        let quiescent = leads && self.quiescence.has_lease() && unconfirmed.clone().next().is_none();
+        let silent =
+            unconfirmed.filter(|(_, sent)| sent.as_ref().is_none_or(|sent| sent.elapsed() > self.election_max));
         GroupStatus {
             term: metrics.current_term,
             leader: elected(metrics.current_leader, metrics.current_term),
@@ -53,6 +56,7 @@ impl Group {
             joint: membership.get_joint_config().len() > 1,
             lag: lag.map(|(id, matched)| (*id, matched.map(|at| last.saturating_sub(at.index)))).collect(),
             silent: silent.map(|(id, _)| *id).collect(),
+            quiescent,
         }
     }
 }

@@ -296,6 +296,8 @@ pub struct GroupStatus {
     /// On the leader: other replicas that have answered no request of the last election timeout. In an idle group their lag
     /// stays small.
     pub silent: BTreeSet<NodeId>,
+    /// On the leader: all other replicas have confirmed a coalesced heartbeat of the last election timeout, so the group is idle or just was.
+    pub quiescent: bool,
 }
 
 impl GroupStatus {

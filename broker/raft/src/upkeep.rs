@@ -5,9 +5,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use covey_supervise::ticks;
 use futures::future::join_all;
 use openraft::errors::Fatal;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::driver::blocking;
 use super::group::{Group, NodeContext};
@@ -25,15 +26,9 @@ pub(super) async fn run(groups: Vec<Arc<Group>>, volume: Volume, tuning: Tuning,
     }
 }
 
-fn ticks(tuning: &Tuning) -> Interval {
-    let mut ticks = interval(tuning.check_every);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticks
-}
-
 /// Compacts one group at a time, which bounds the space and the processor time that this takes.
 async fn compact(groups: &[Arc<Group>], tuning: &Tuning, context: &NodeContext) {
-    let mut ticks = ticks(tuning);
+    let mut ticks = ticks(tuning.check_every);
     loop {
         ticks.tick().await;
         for group in groups.iter().filter(|group| group.store.wants_compaction()) {
@@ -52,7 +47,7 @@ async fn look_after(
     tuning: &Tuning,
     context: &NodeContext,
 ) -> Result<(), Fatal<Types>> {
-    let (mut ticks, mut since, mut reported) = (ticks(tuning), Instant::now(), 0);
+    let (mut ticks, mut since, mut reported) = (ticks(tuning.check_every), Instant::now(), 0);
     // Otherwise all groups would write and fsync in the same round.
     let mut pause = tuning.checkpoint_every.saturating_sub(tuning.check_every * u32::from(group.id.get() % 10));
     let mut catch_up = CatchUp::default();

@@ -52,6 +52,7 @@ use covey_contract::proto::{AccessChanges, AccessStatus};
 use covey_core::shard::Will;
 use covey_mqtt::listener::Secret;
 use covey_node::WillAuthor;
+use covey_supervise::sleep_period;
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -245,7 +246,7 @@ impl Access {
     async fn follow_mount(self, shutdown: CancellationToken) {
         // The first look is at once: the files were read before the disk was opened, which may have taken minutes.
         let mut pause = Duration::ZERO;
-        while shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        while shutdown.run_until_cancelled(sleep_period(pause)).await.is_some() {
             pause = POLL;
             let inner = self.inner.clone();
             let look = tokio::task::spawn_blocking(move || {

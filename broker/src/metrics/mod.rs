@@ -13,8 +13,8 @@ mod register;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_supervise::sleep_period;
 use prometheus::{Error, Registry, TextEncoder};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use self::label::{
@@ -24,7 +24,7 @@ pub use self::parts::{Access, Clients, Cluster, Group, Messages, Node, Raft, Ses
 use self::register::Registrar;
 
 /// Interval at which the lag of the runtime is measured.
-const LAG_INTERVAL: Duration = Duration::from_millis(250);
+const LAG_INTERVAL: Duration = Duration::from_millis(200);
 
 /// All metrics of the process.
 #[derive(Debug)]
@@ -77,8 +77,9 @@ impl Metrics {
     /// Measures until shutdown how late its task runs after a timer.
     pub async fn measure_lag(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
-            let due = Instant::now() + LAG_INTERVAL;
-            if shutdown.run_until_cancelled(tokio::time::sleep_until(due)).await.is_none() {
+            let timer = sleep_period(LAG_INTERVAL);
+            let due = timer.deadline();
+            if shutdown.run_until_cancelled(timer).await.is_none() {
                 return;
             }
             self.node.event_loop_lag.observe(due.elapsed().as_secs_f64());

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use covey_log::segment::Log;
-use tokio::time::sleep;
+use covey_supervise::sleep_period;
 use tokio_util::sync::CancellationToken;
 
 /// Seconds that one write of the log may take, with its fsync.
@@ -15,7 +15,7 @@ const LIMIT: u32 = 30;
 /// Watches the log until shutdown. It counts looks, so that the time in which the whole process was paused does not count.
 pub(super) async fn watch(log: Log, shutdown: CancellationToken) {
     let (mut last, mut looks) = (None, 0);
-    while shutdown.run_until_cancelled(sleep(Duration::from_secs(1))).await.is_some() {
+    while shutdown.run_until_cancelled(sleep_period(Duration::from_secs(1))).await.is_some() {
         let operation = log.operation();
         looks = if operation.is_some() && operation == last { looks + 1 } else { 0 };
         last = operation;

@@ -232,8 +232,7 @@ async fn open_node(options: NodeOptions) -> Result<NodeParts, Error> {
     recover_if_requested(&config, &identity, &log).await.map_err(Error::Recovery)?;
     let tls = Tls::load(&config.paths.peer_tls, &config.cluster.uid)?;
     let greeting = identity.clone();
-    let (peers, timeout) = (config.peers.clone(), config.raft.election_max);
-    let pool = Pool::new(tls.clone(), peers, timeout, move |_, channel| greeting.greet(channel));
+    let pool = Pool::new(tls.clone(), config.peers.clone(), &config.raft, move |_, channel| greeting.greet(channel));
     let shared = tls.clone();
     let secret = Arc::new(move || shared.shared_secret());
     let access = Access::open(access::Options::new(&config, secret, Arc::new(MetricsObserver(metrics.clone()))));

@@ -6,7 +6,9 @@
 //! disk. The task of one client or one stream is only [`contained`].
 //!
 //! This crate catches panics and reports them. It does not end the process itself: the broker gives the function that
-//! does. Start reading at [`Supervisor`].
+//! does. Start reading at [`Supervisor`]. It also has the timers of periodic tasks: [`ticks`] and [`sleep_period`].
+
+mod timers;
 
 use std::any::Any;
 use std::future::Future;
@@ -16,6 +18,8 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
+
+pub use timers::{align_timers, sleep_period, ticks};
 
 /// Ends the process if an essential task fails; cheap to clone.
 #[derive(Clone)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use covey_contract::logging::{FILE, Settings};
+use covey_supervise::sleep_period;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
@@ -66,7 +67,7 @@ impl Logging {
         let output = Arc::clone(&self.output);
         async move {
             loop {
-                tokio::time::sleep(POLL).await;
+                sleep_period(POLL).await;
                 if let Some(count) = output.take_dropped() {
                     tracing::error!(count, "log lines were dropped, because standard error was not read fast enough");
                 }
@@ -96,7 +97,7 @@ impl Logging {
     /// Applies the settings in `folder` whenever they change.
     pub(crate) async fn follow(mut self, folder: &Path) {
         loop {
-            tokio::time::sleep(POLL).await;
+            sleep_period(POLL).await;
             self.look(folder).await;
         }
     }

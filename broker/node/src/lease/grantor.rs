@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use covey_core::meta::{Command, Member, MetaState};
 use covey_raft::RaftGroups;
+use covey_supervise::ticks;
 use covey_types::{GroupId, NodeEpoch, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -109,8 +110,7 @@ impl Grantor {
     pub(crate) async fn run(mut self) {
         let mut leadership = self.raft.leadership(GroupId::META);
         let mut term: Option<Term> = None;
-        let mut tick = tokio::time::interval(self.lease / 12);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick = ticks(self.lease / 12);
         loop {
             let now = *leadership.borrow_and_update();
             match &term {
@@ -123,7 +123,7 @@ impl Grantor {
                 () = self.shutdown.cancelled() => return,
                 _ = leadership.changed() => continue,
                 request = self.requests.recv() => match request { Some(request) => Some(request), None => return },
-                _ = tick.tick() => None,
+                _ = tick.tick(), if now.ours => None,
             };
             let Some(term) = term.as_mut().filter(|_| now.ours) else { continue };
             self.round(term, first).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use covey_core::meta::{Answer, Command};
 use covey_raft::{ProposeError, RaftGroups, Response};
+use covey_supervise::ticks;
 use covey_types::{GroupId, NodeEpoch, NodeId};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -164,8 +165,7 @@ impl<S: HolderContext> Holder<S> {
         let mut asking: Asking = FuturesUnordered::new();
         let mut preparing: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut applied = self.raft.applied(GroupId::META);
-        let mut tick = tokio::time::interval(self.duration / 6);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick = ticks(self.duration / 6);
         loop {
             tokio::select! {
                 () = self.shutdown.cancelled() => return true,

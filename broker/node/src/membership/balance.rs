@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId, ShardId};
 use tokio::time::Instant;
 use tracing::{debug, info};
@@ -55,7 +56,7 @@ impl Membership {
         let mut former = Vec::new();
         let (node, lease, mut fitness) = (&self.node, self.node.config.fence.lease, Fitness::default());
         loop {
-            tokio::time::sleep(lease).await;
+            sleep_period(lease).await;
             let led: Vec<ShardId> = node.groups_led().filter_map(GroupId::as_shard).collect();
             let surplus = surplus(node.id, &led, node.config.cluster.shards.into(), &node.roster());
             let has_gained = led.iter().any(|shard| !former.contains(shard));

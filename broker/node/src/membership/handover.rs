@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId};
 use futures::future::join_all;
 use tracing::{debug, info};
@@ -47,7 +48,7 @@ impl Membership {
         let lease = self.node.config.fence.lease;
         let (mut successors, mut uncalled) = (Successors::default(), 0);
         loop {
-            tokio::time::sleep(lease / 6).await;
+            sleep_period(lease / 6).await;
             let is_called = self.node.network.take_called();
             uncalled = if is_called || !self.node.leads(GroupId::META) { 0 } else { uncalled + 1 };
             if uncalled >= UNCALLED_ROUNDS {

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use covey_log::segment::Position;
 use covey_raft::Purpose;
+use covey_supervise::sleep_period;
 use covey_types::{NodeId, Ordinal};
 use futures::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::Membership;
@@ -37,7 +38,7 @@ impl Membership {
                 self.save_disks(members.into_values().collect()).await;
                 saved = Instant::now();
             }
-            shutdown.run_until_cancelled(sleep(INTERVAL)).await;
+            shutdown.run_until_cancelled(sleep_period(INTERVAL)).await;
         }
     }
 

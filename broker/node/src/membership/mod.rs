@@ -30,10 +30,11 @@ use std::time::Duration;
 use covey_contract::proto;
 use covey_peer::Pool;
 use covey_raft::ChangeError;
+use covey_supervise::ticks;
 use covey_types::{GroupId, NodeId, Ordinal};
 use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 pub use form::FormError;
@@ -121,17 +122,15 @@ impl Membership {
                     self.try_join().await;
                 }
             }
-            // A group that cannot commit its change must not hold up the others. With one start, they all tick in one wake-up.
-            let start = Instant::now();
-            join_all(self.node.groups().map(|group| self.keep_voters(group, start))).await;
+            // A group that cannot commit its change must not hold up the others.
+            join_all(self.node.groups().map(|group| self.keep_voters(group))).await;
         };
         self.node.tasks.shutdown().run_until_cancelled(Box::pin(work)).await;
     }
 
     /// Changes the members of a group whenever this node leads it and they are not the wanted ones. Never returns.
-    async fn keep_voters(&self, group: GroupId, start: Instant) {
-        let mut ticks = interval_at(start, CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    async fn keep_voters(&self, group: GroupId) {
+        let mut ticks = ticks(CHECK_INTERVAL);
         // A change takes many rounds. Its goal and its obstacle are logged only when they are new.
         let (mut goal, mut obstacle) = (None, None);
         loop {

@@ -11,9 +11,10 @@ use covey_codec::QoS;
 use covey_core::topic::{Name, Tree};
 use covey_mqtt::crowding;
 use covey_mqtt::session::Message;
+use covey_supervise::sleep_period;
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::state::ShardReplica;
 
@@ -130,7 +131,7 @@ impl Broadcasts {
                     *known = counted;
                 }
             }
-            sleep(COUNT_INTERVAL).await;
+            sleep_period(COUNT_INTERVAL).await;
         }
     }
 

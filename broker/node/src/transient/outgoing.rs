@@ -11,6 +11,7 @@ use covey_core::meta::Member;
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Tree};
 use covey_mqtt::budget::{Budget, Charge};
+use covey_supervise::ticks;
 use covey_types::{NodeEpoch, NodeId};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream::BoxStream};
@@ -236,7 +237,7 @@ impl Outgoing {
         let closed = |_| Status::cancelled("stream closed");
         let hello = frame::encode(&ToTransient::Hello { node: self.own, epoch });
         stream.to.send(hello).map_err(closed)?;
-        let mut tick = tokio::time::interval(ping);
+        let mut tick = ticks(ping);
         let (opened, patience) = (Instant::now(), STREAM_STALL_TIMEOUT.max(ping * 3));
         // The filters are not used before all parts have come: this node may hold a lease and match publishes meanwhile.
         let (mut view, mut turn, mut has_parts) = (View::default(), Turn::default(), false);

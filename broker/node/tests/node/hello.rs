@@ -32,8 +32,9 @@ async fn calls_are_served_only_while_the_last_hello_of_their_connection_was_acce
     // A node of a formed cluster forgets the disks of those that are not members.
     let cluster = TestCluster::fresh(1).await;
     let peers = cluster.node(0).config().peers.clone();
-    let pool =
-        Pool::new(cluster.tls(), peers, Duration::from_secs(10), |_, _| async { Ok(HelloReply::default()) }.boxed());
+    let pool = Pool::new(cluster.tls(), peers, &cluster.node(0).config().raft, |_, _| {
+        async { Ok(HelloReply::default()) }.boxed()
+    });
     let asking = async {
         loop {
             match served_after(&pool, [2, 1, 2]).await {

@@ -251,11 +251,11 @@ impl TestCluster {
         }
         let tls = self.tls();
         let greeting = identity.clone();
-        let (mut peers, timeout) = (self.config.peers.clone(), self.config.raft.election_max);
+        let mut peers = self.config.peers.clone();
         if let Some(links) = &self.links {
             peers.port = links.ports[ordinal as usize];
         }
-        let pool = Pool::new(tls.clone(), peers, timeout, move |_, channel| greeting.greet(channel));
+        let pool = Pool::new(tls.clone(), peers, &self.config.raft, move |_, channel| greeting.greet(channel));
         let shutdown = CancellationToken::new();
         let (node, membership) = start(StartOptions {
             config: self.config.clone(),

@@ -190,7 +190,7 @@ fn work_for(world: &mut World, time: Duration) {
     }
 }
 
-fn rush(world: &mut World) {
+pub(crate) fn rush(world: &mut World) {
     let usual = std::mem::replace(&mut world.pace, Pace::RUSH);
     world.run_for(RUSH);
     world.pace = usual;

@@ -21,12 +21,12 @@ use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 use tracing::{error_span, info};
 
+use crate::calls;
 use crate::disk::{Sim, Unsynced};
 use crate::files;
 use crate::history::count;
 use crate::network::Network;
 use crate::scheduler::{Scheduler, now, once_in};
-use crate::snapshots;
 
 /// State of the pod of a machine. A process starts only while it is `Running`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -361,7 +361,7 @@ impl Machine {
         let pool = Pool::over_streams(
             move |port| network.clone().connect(from, usize::from(port - first_port)).boxed(),
             self.config.peers.clone(),
-            self.config.raft.election_max,
+            &self.config.raft,
             Box::new(move |_, channel| greeting.greet(channel)),
         );
         StartOptions {
@@ -393,7 +393,7 @@ async fn serve(options: StartOptions, how: Start, network: Network, ordinal: usi
     }
     let shutdown = options.shutdown.clone();
     let (node, membership) = start(options).await.unwrap();
-    let service = Arc::new(snapshots::Counting(peer_service(&node, membership.clone())));
+    let service = Arc::new(calls::Counting(peer_service(&node, membership.clone())));
     started.set((node, membership)).unwrap();
     serve_streams(network.listen(ordinal), service, shutdown).await.unwrap();
 }

@@ -13,6 +13,7 @@
 #![expect(clippy::print_stdout, reason = "the process of a seed reports on its standard output")]
 
 mod ballast;
+mod calls;
 mod client;
 mod connection;
 mod departure;
@@ -28,12 +29,12 @@ mod machine;
 mod network;
 mod operator;
 mod plan;
+mod quiescence;
 mod recovery;
 mod resubscribe;
 mod retained_limit;
 mod scheduler;
 mod schedules;
-mod snapshots;
 mod subscription_limit;
 mod timers;
 mod world;
@@ -59,7 +60,7 @@ const EXPECTED: &[&str] = &[
     "crashes",
     faults::PARTITIONS,
     "takeovers",
-    snapshots::RECEIVED,
+    calls::SNAPSHOTS,
     network::GRPC_CONNECTIONS,
     "lost disks",
     "disks rolled back",
@@ -74,6 +75,7 @@ const EXPECTED: &[&str] = &[
     schedules::REFUSALS,
     schedules::RESENT_CLAIMS,
     schedules::OVERTAKEN_WRITES,
+    quiescence::FAILOVERS,
     resubscribe::ROUNDS,
     ballast::GRANTED,
     recovery::RECOVERIES,

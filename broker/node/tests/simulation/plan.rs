@@ -12,7 +12,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use crate::client::Pace;
 use crate::faults::Fault;
 use crate::world::World;
-use crate::{formation, resubscribe, schedules};
+use crate::{formation, quiescence, resubscribe, schedules};
 
 /// Faults that can come any number of times, in a cluster of any size.
 pub(crate) const KINDS: [Fault; 16] = [
@@ -180,6 +180,8 @@ fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {
         // These seeds have five nodes.
         3 => schedules::end_an_epoch_during_a_will,
         6 => schedules::unbalance_the_leaders,
+        // The second kind has five nodes.
+        7 | 23 => quiescence::run,
         12 if subject != Some(Subject::RetainedLimit) => resubscribe::run,
         14 | 34 if subject.is_none() => schedules::overtake_a_retained_write,
         _ if subject == Some(Subject::SubscriptionLimit) && seed % 2 == 1 => schedules::resend_a_claim,

@@ -40,10 +40,12 @@ pub(crate) fn refuse_an_entry(world: &mut World) {
     let first = |role| world.clients.iter().find(|client| client.role == role).unwrap();
     let (publisher, group) = (first(Role::Publisher).node().unwrap(), GroupId::shard(first(Role::Subscriber).shard()));
     hand_over(world, group, publisher);
+    // A quiescent group would not append the first entry.
+    world.clients.iter_mut().for_each(|client| client.prompt(TOPIC));
     // An entry with acknowledgements would be a second one in flight.
     world.run_for(Duration::from_millis(500));
     let pauses = [590, 10, 100].map(Duration::from_millis);
-    // The last heartbeat is some time ago, so the lease of 620 ms ends during the cut. The failure detector would take 620 ms.
+    // The last heartbeat is some time ago, so the lease of 620 ms ends during the cut. The followers keep hearing the leader.
     let (until, cut_until) = (now() + pauses.iter().sum::<Duration>(), now() + Duration::from_millis(606));
     for (ordinal, machine) in world.machines.iter_mut().enumerate() {
         machine.stalled_until = until;
@@ -223,7 +225,9 @@ fn shards_led(node: &Node) -> usize {
     node.groups_led().filter_map(GroupId::as_shard).count()
 }
 
-/// Runs until each of three nodes leads one shard.
-fn await_spread_leaders(world: &mut World) {
-    world.run_until("the leaders are spread", |world| world.nodes().all(|node| shards_led(node) == 1));
+/// Runs until no node leads several shards.
+pub(crate) fn await_spread_leaders(world: &mut World) {
+    world.run_until("the leaders are spread", |world| {
+        world.is_whole() && world.nodes().all(|node| shards_led(node) <= 1)
+    });
 }

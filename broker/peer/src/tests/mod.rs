@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use covey_contract::config::Peers;
+use covey_contract::config::{Peers, Raft as Timing};
 use covey_contract::names;
 use covey_contract::proto::peer_client::PeerClient;
 use covey_contract::proto::{
@@ -43,7 +43,11 @@ const FIRST: Ordinal = Ordinal::new(0);
 
 const UID: &str = "u-1";
 
-const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
+const TIMING: Timing = Timing {
+    heartbeat: Duration::from_millis(100),
+    election_min: Duration::from_millis(400),
+    election_max: Duration::from_millis(500),
+};
 
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
@@ -145,7 +149,7 @@ fn pool(tls: &Tls, server: &Server) -> Pool {
 }
 
 fn pool_of(tls: &Tls, peers: Peers) -> Pool {
-    Pool::new(tls.clone(), peers, WATCH_TIMEOUT, |_, channel| {
+    Pool::new(tls.clone(), peers, &TIMING, |_, channel| {
         async move { channel.hello(HelloRequest::default()).await }.boxed()
     })
 }

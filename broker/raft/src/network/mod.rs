@@ -2,11 +2,12 @@
 //!
 //! openraft sends with [`client`]; the node's service passes requests to [`server`]. Votes and leadership
 //! transfers are single calls. Each group has two streams to each peer: one for heartbeats, and one for entries, with a window.
+//! Idle groups share one more stream for their heartbeats.
 //! Snapshots are a stream on a connection of their own. Payloads are postcard, entries as in the log.
 
 pub(super) mod client;
 pub(super) mod forward;
-mod heartbeat;
+pub(super) mod heartbeat;
 mod pipeline;
 pub(super) mod rate;
 pub(super) mod server;
@@ -17,6 +18,7 @@ pub(super) const KIND_APPEND: u32 = 1;
 pub(super) const KIND_VOTE: u32 = 2;
 pub(super) const KIND_PRE_VOTE: u32 = 3;
 pub(super) const KIND_TRANSFER: u32 = 4;
+pub(super) const KIND_COALESCED: u32 = 5;
 
 /// Returns the time that a timeout allows for the transfer of a frame: a second for each 256 KiB. A receiver answers only whole frames,
 /// so one that takes too long is sent again without end. The rate is low because all copies of a large message, for each shard and

@@ -14,12 +14,13 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use covey_contract::proto;
+use covey_supervise::sleep_period;
 use futures::stream::{BoxStream, Peekable};
 use futures::{FutureExt as _, Stream, StreamExt};
 use openraft::errors::{RPCError, Timeout};
 use openraft::raft::AppendResult;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::super::raft::{Append, LogId, Types, command_len, encode_append};
@@ -37,6 +38,8 @@ const COMMIT_STEP_BYTES: usize = 128 << 10;
 
 /// Time without an answer after which a read of the log is finished. The heartbeats of the group may wait for that.
 const READ_CHECK: Duration = Duration::from_millis(200);
+/// Interval at which the receiving direction of an idle stream looks whether a request was sent.
+const IDLE_CHECK: Duration = Duration::from_secs(1);
 
 /// An answer of the follower, or the error that ends the stream.
 pub(super) type Appended = Result<AppendResult<Types>, RPCError<Types>>;
@@ -226,7 +229,8 @@ where
         let window = &closing.0;
         let result = loop {
             let awaits_answer = window.oldest().is_some();
-            match timeout(if awaits_answer { READ_CHECK } else { overdue.timeout / 4 }, replies.next()).await {
+            let check = if awaits_answer { Instant::now() + READ_CHECK } else { sleep_period(IDLE_CHECK).deadline() };
+            match timeout_at(check, replies.next()).await {
                 Ok(Some(Ok(reply))) => {
                     window.answered();
                     break read_appended(&reply);
@@ -252,6 +256,7 @@ mod tests {
     use openraft::network::RPCTypes;
     use openraft::{EntryPayload, Vote};
     use tokio::sync::mpsc;
+    use tokio::time::timeout;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
     use super::super::super::raft::{Command, LeaderId, decode_append, encode};

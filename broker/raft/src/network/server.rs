@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_contract::log_limited;
 use covey_contract::proto;
+use covey_types::GroupId;
 use futures::future::ready;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -21,7 +22,7 @@ use super::super::driver::{Snapshot, blocking};
 use super::super::group::{Group, chain};
 use super::super::raft::{Append, DecodeError, SnapshotMeta, Types, Vote, decode, decode_append, encode};
 use super::super::snapshot::{Receiver, meta_of};
-use super::wire::{HeartbeatReply, StreamReply, decode_vote_request};
+use super::wire::{Coalesced, Confirmed, HeartbeatReply, StreamReply, decode_vote_request};
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 use crate::types::StoreError;
 
@@ -64,15 +65,35 @@ pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -
         KIND_PRE_VOTE => {
             let request: VoteRequest<Types> = decode(&request.payload).map_err(|error| malformed(&error))?;
             let mut response = raft.pre_vote(request).await.map_err(|error| stopped(&error))?;
-            response.vote_granted &= !group.heard.is_recent();
+            // The engines of a quiescent group take the lease of its leader for expired.
+            let leads = group.leadership.borrow().ours && group.quiescence.has_lease();
+            response.vote_granted &= !leads && !group.heard.is_recent();
             reply(&response)
         }
         KIND_TRANSFER => {
             let request: TransferLeaderRequest<Types> = decode(&request.payload).map_err(|error| malformed(&error))?;
+            group.quiescence.release();
             reply(&raft.handle_transfer_leader(request).await.map_err(|error| stopped(&error))?)
         }
         other => Err(Status::unimplemented(format!("unknown request kind {other}"))),
     }
+}
+
+/// Handles a coalesced heartbeat. `served` returns a group if it runs on this node.
+pub(in super::super) fn coalesced(
+    payload: &[u8],
+    served: impl Fn(GroupId) -> Option<Arc<Group>>,
+) -> Result<proto::RaftReply, Status> {
+    let mut confirmed = Confirmed::new();
+    for (id, last) in decode::<Coalesced>(payload).map_err(|error| malformed(&error))? {
+        if let Some(group) = served(id)
+            && group.quiescence.confirm(last)
+        {
+            group.heard.note();
+            confirmed.push(id);
+        }
+    }
+    reply(&confirmed)
 }
 
 /// Handles the entries or heartbeats of one group, in the order of the stream; ends at the first error.

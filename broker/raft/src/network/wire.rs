@@ -1,5 +1,6 @@
 //! Requests and answers whose bytes differ from openraft's own encoding, so that nodes of earlier versions understand them.
 
+use covey_types::GroupId;
 use openraft::raft::{AppendError, AppendResult, StreamAppendResult, VoteRequest};
 use serde::{Deserialize, Serialize};
 
@@ -7,6 +8,12 @@ use super::super::raft::{DecodeError, LogId, Types, Vote, decode};
 
 /// An answer on a stream `Append`. It lacks the hint of a conflict, so the leader searches for the end of the common log.
 pub(in super::super) type StreamReply = StreamAppendResult<Types>;
+
+/// A coalesced heartbeat: the idle groups that the sender leads, each with its last entry.
+pub(in super::super) type Coalesced = Vec<(GroupId, LogId)>;
+
+/// The answer to it: the groups that the receiver confirms.
+pub(in super::super) type Confirmed = Vec<GroupId>;
 
 /// The answer to a heartbeat that an earlier version has sent as a single call.
 #[derive(Debug, Serialize, Deserialize)]

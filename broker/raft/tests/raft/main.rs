@@ -1,4 +1,4 @@
-//! Tests of the Raft groups of several nodes in one process over real gRPC on loopback and real files.
+//! Tests of the Raft groups of several nodes in one process over loopback, with real files.
 
 #![expect(
     clippy::unwrap_used,
@@ -14,4 +14,5 @@ mod harness;
 mod lifecycle;
 mod members;
 mod network;
+mod quiescence;
 mod snapshots;

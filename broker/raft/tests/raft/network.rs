@@ -35,6 +35,13 @@ pub(crate) struct Net {
     pub(crate) slow: RwLock<BTreeSet<u64>>,
     /// If true, followers process each append request, but the leader receives an error instead of the reply.
     pub(crate) loses_answers: AtomicBool,
+    /// Nodes that refuse coalesced heartbeats, as an earlier version does.
+    pub(crate) without_quiescence: RwLock<BTreeSet<u64>>,
+    /// Nodes whose engines seem to hang: only their coalesced heartbeats arrive.
+    pub(crate) hanging: RwLock<BTreeSet<u64>>,
+    /// Number of requests with entries or with the heartbeat of one group.
+    pub(crate) appends: AtomicUsize,
+    pub(crate) last_coalesced: Mutex<proto::RaftRequest>,
     pub(crate) snapshots_sent: AtomicUsize,
     /// Number of times that a node asked for a channel to another one.
     pub(crate) asked: AtomicUsize,
@@ -51,6 +58,20 @@ impl Net {
 
     pub(crate) fn heal_all_but(&self, node: u64) {
         self.cut.write().retain(|cut| *cut == node);
+    }
+
+    fn note_append(&self, request: &proto::RaftRequest) -> Result<(), Status> {
+        if u16::try_from(request.group).is_ok() {
+            self.appends.fetch_add(1, Ordering::Relaxed);
+            if self.hanging.read().contains(&request.from) {
+                return Err(Status::unavailable("hanging"));
+            }
+        } else if self.without_quiescence.read().contains(&request.to) {
+            return Err(Status::not_found("the group does not run on this node"));
+        } else {
+            self.last_coalesced.lock().clone_from(request);
+        }
+        Ok(())
     }
 
     fn check(&self, a: u64, b: u64) -> Result<(), Status> {
@@ -146,6 +167,7 @@ impl covey_rpc::Service for Service {
                     sleep(Duration::from_millis(200)).await;
                 }
                 net.check(request.from, node)?;
+                net.note_append(&request)?;
                 Ok(request)
             }
         });

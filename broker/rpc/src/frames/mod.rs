@@ -45,7 +45,7 @@ pub(crate) type Handler = Box<dyn Fn(u32, Messages<Bytes>) -> Messages<Bytes> + 
 /// How one end of a connection notices that the other one is gone: it ends the connection after a silence of `interval + timeout`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Liveness {
-    /// Interval of the pings on an idle connection.
+    /// Interval of the pings.
     pub interval: Duration,
     /// Time by which a ping may be late.
     pub timeout: Duration,

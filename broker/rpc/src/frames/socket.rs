@@ -5,14 +5,14 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_contract::log_limited;
+use covey_supervise::ticks;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
@@ -69,9 +69,10 @@ impl Connection {
 
     async fn read(&self, mut socket: ReadHalf<impl AsyncRead>) -> Result<Infallible, End> {
         let Liveness { interval, timeout } = self.liveness;
-        let (mut buffer, mut silence, mut is_overdue) =
-            (Vec::with_capacity(2 * MAX_PAYLOAD), pin!(sleep(timeout)), false);
+        let (mut buffer, mut is_overdue) = (Vec::with_capacity(2 * MAX_PAYLOAD), false);
         loop {
+            // A new one each time: a timer that is reset still wakes the process at its former deadline.
+            let silence = sleep(if is_overdue { interval } else { timeout });
             tokio::select! {
                 biased;
                 count = socket.read_buf(&mut buffer) => {
@@ -82,13 +83,12 @@ impl Connection {
                     is_overdue = false;
                 }
                 // In two steps: after a pause of this process the timer can fire before the runtime has seen the socket.
-                () = &mut silence => {
+                () = silence => {
                     if std::mem::replace(&mut is_overdue, true) {
                         return Err(End::Silent(timeout + interval));
                     }
                 }
             }
-            silence.as_mut().reset(Instant::now() + if is_overdue { interval } else { timeout });
         }
     }
 
@@ -130,11 +130,14 @@ impl Drop for Connection {
     }
 }
 
-/// Writes the outbox, or a ping when it has been empty for the interval that the peer wants.
+/// Writes the outbox, and pings at the interval that the peer wants. The first ping is due at once.
 async fn write(state: Shared, mut socket: WriteHalf<impl AsyncWrite>) -> Result<Infallible, End> {
-    let (mut bytes, mut idle) = (Vec::new(), pin!(sleep(Duration::ZERO)));
+    let (mut bytes, mut pings) = (Vec::new(), ticks(Liveness::DEFAULT.interval));
     loop {
-        idle.as_mut().reset(Instant::now() + state.lock().peer_interval());
+        let interval = state.lock().peer_interval();
+        if interval != pings.period() {
+            pings = ticks(interval);
+        }
         tokio::select! {
             biased;
             waiting = poll_fn(|cx| state.lock().outbox.poll_len(cx)) => {
@@ -144,7 +147,7 @@ async fn write(state: Shared, mut socket: WriteHalf<impl AsyncWrite>) -> Result<
                     yield_now().await;
                 }
             }
-            () = &mut idle => state.lock().send_ping(),
+            _ = pings.tick() => state.lock().send_ping(),
         }
         bytes = state.lock().outbox.take(bytes);
         socket.write_all(&bytes).await?;

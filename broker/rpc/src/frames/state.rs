@@ -59,12 +59,10 @@ impl Call {
 }
 
 impl State {
-    /// Returns the state of a new connection, whose first frame asks for pings at `own_interval`.
+    /// Returns the state of a new connection, which asks for pings at `own_interval`.
     pub(super) fn new(own_interval: Duration) -> Self {
         let ((outbox, calls), peer_interval) = (Default::default(), Liveness::DEFAULT.interval);
-        let mut state = Self { outbox, calls, last_call: 0, unread: 0, own_interval, peer_interval, has_ended: false };
-        state.send_ping();
-        state
+        Self { outbox, calls, last_call: 0, unread: 0, own_interval, peer_interval, has_ended: false }
     }
 
     /// Returns the interval at which the other end wants a frame.
@@ -81,7 +79,7 @@ impl State {
         let interval = Duration::from_millis(millis.max(1).into());
         if interval < self.peer_interval {
             self.peer_interval = interval;
-            // The writer sets its timer after each write.
+            // The writer reads the interval after each write.
             self.send_ping();
         }
     }

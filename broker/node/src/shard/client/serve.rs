@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_core::shard::{Operation, Outcome};
+use covey_supervise::sleep_period;
 use covey_types::NodeEpoch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -135,7 +136,7 @@ impl ShardClient {
 
     async fn until_stuck(&self) {
         while !self.is_stuck() {
-            tokio::time::sleep(STALL_INTERVAL).await;
+            sleep_period(STALL_INTERVAL).await;
             self.log_long_search();
         }
     }

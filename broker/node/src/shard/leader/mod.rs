@@ -29,6 +29,7 @@ use std::time::Duration;
 use covey_core::shard::Effect;
 use covey_mqtt::budget::Budget;
 use covey_raft::{Leadership, Pipeline, RaftGroups};
+use covey_supervise::ticks;
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -184,13 +185,6 @@ impl Former {
         }
         *former = None;
     }
-}
-
-/// Returns an interval that does not make up for missed ticks.
-fn ticks(period: Duration) -> tokio::time::Interval {
-    let mut ticks = tokio::time::interval(period);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    ticks
 }
 
 impl Leader {

@@ -1,4 +1,4 @@
-//! The peer service of a node, with a count of the snapshots that it has received.
+//! The peer service of a node, with counts of the calls that it has received.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,18 +8,24 @@ use covey_contract::proto::{
     ProposeRequest, RaftReply, RaftRequest, ReadIndexReply, ReadIndexRequest, SnapshotChunk,
 };
 use covey_rpc::{Messages, Service};
+use covey_types::GroupId;
+use futures::{StreamExt as _, TryStreamExt as _};
 use tonic::Status;
 
 use crate::history::count;
 
-pub(crate) const RECEIVED: &str = "snapshots received";
+pub(crate) const SNAPSHOTS: &str = "snapshots received";
+/// Name of the count of Pre-Votes, votes and transfers of leadership.
+pub(crate) const VOTES: &str = "requests of elections";
+/// Name of the count of requests with entries or the heartbeat of one group. Meta does not count, since each lease needs a round.
+pub(crate) const APPENDS: &str = "append requests outside meta";
 
 pub(crate) struct Counting(pub(crate) Arc<dyn Service>);
 
 #[tonic::async_trait]
 impl Service for Counting {
     async fn snapshot(&self, chunks: Messages<SnapshotChunk>) -> Result<RaftReply, Status> {
-        self.0.snapshot(chunks).await.inspect(|_| count(RECEIVED))
+        self.0.snapshot(chunks).await.inspect(|_| count(SNAPSHOTS))
     }
 
     fn hello(&self, request: HelloRequest, from: SocketAddr) -> HelloReply {
@@ -29,6 +35,7 @@ impl Service for Counting {
         self.0.join(request).await
     }
     async fn raft(&self, request: RaftRequest) -> Result<RaftReply, Status> {
+        count(VOTES);
         self.0.raft(request).await
     }
     async fn propose(&self, request: ProposeRequest) -> Result<ProposeReply, Status> {
@@ -44,7 +51,12 @@ impl Service for Counting {
         self.0.await_route(request).await
     }
     fn append(&self, requests: Messages<RaftRequest>) -> Messages<RaftReply> {
-        self.0.append(requests)
+        let note = |request: &RaftRequest| {
+            if u16::try_from(request.group).is_ok_and(|group| GroupId::new(group) != GroupId::META) {
+                count(APPENDS);
+            }
+        };
+        self.0.append(requests.inspect_ok(note).boxed())
     }
     fn shard(&self, requests: Messages<Frame>) -> Messages<Frame> {
         self.0.shard(requests)
