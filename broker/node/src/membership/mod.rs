@@ -156,9 +156,12 @@ impl Membership {
 
     /// Makes the next change towards the group's wanted voters and learners.
     async fn change_members(&self, group: GroupId, roster: &Roster) -> Result<(), ChangeError> {
-        let (voters, learners) = voters_of(group, roster);
+        let (voters, mut learners) = voters_of(group, roster);
         let status = self.node.group_status(group);
         if voters.contains_key(&self.node.id) {
+            // A former voter is a learner until the next change. Unless it hears of this commit, it asks for Pre-Votes forever.
+            let leaves = |node: NodeId| !voters.contains_key(&node) && roster.nodes().any(|member| member == node);
+            learners.extend(status.voters.into_iter().filter(|(node, _)| leaves(*node)));
             return self.node.raft.set_voters(group, voters, learners).await;
         }
         // A leader that removes itself leaves the group without one until an election. It lets the new voters in, and one

@@ -69,8 +69,7 @@ fn demand_silence(world: &mut World) {
         assert!(is_quiescent(world), "a group has woken without a reason");
     }
     assert_eq!(counted(APPENDS), appends, "quiescent groups have sent heartbeats");
-    // A larger cluster has former voters that have missed the commit of their removal. They keep asking for Pre-Votes.
-    assert!(counted(VOTES) == votes || world.machines.len() > 3, "quiescent groups have asked for votes");
+    assert_eq!(counted(VOTES), votes, "quiescent groups have asked for votes");
 }
 
 /// A follower that alone has lost the leader does not replace it.
