@@ -1,32 +1,42 @@
 //! Replaces a leader that is gone before the election timeout notices it.
 //!
-//! A node holds one connection to each leader that it follows. When it ends, the node stops honouring the lease of that
-//! leader, and the voters campaign in turns. Each campaign begins with a Pre-Vote, which the voters that still hear the
-//! leader refuse ([`Heard`]), so a broken connection between two nodes changes nothing. Heartbeats and election timeouts
-//! cover whatever this does not, for example a leader that was never reached. Therefore they can be long, and an idle
-//! group costs little (docs/adr/0016-failure-detector.md).
+//! A replica depends on one node: its leader, the candidate for which it has voted, or the successor to which it transfers its
+//! leadership. When the [`Detector`] suspects a leader or a candidate, the replica stops honouring its lease, and the voters
+//! campaign in turns. Each campaign begins with a Pre-Vote, which the voters that still hear the leader refuse ([`Heard`]), so a
+//! broken connection between two nodes changes nothing. A leader whose successor is suspected campaigns again.
+//!
+//! Heartbeats and election timeouts cover whatever this does not, for example a leader that was never reached. Therefore they can
+//! be long, and an idle group costs little (docs/adr/0016-failure-detector.md, docs/adr/0069-failures-during-a-handover.md).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_types::NodeId;
+use covey_types::{NodeId, Ordinal};
+use futures::future::join;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::detector::{Detector, SUSPICION};
 use super::formation::founder;
 use super::group::{Group, NodeContext};
-use super::leadership::unless_replaced;
-use super::raft::{Types, Vote};
+use super::leadership::{Transfer, unless_replaced};
+use super::raft::{LeaderId, LogId, Types, Vote};
+use super::types::Leadership;
 
 /// Time that a voter has for its campaign before the next one begins. An election takes two round trips and an fsync.
 const TURN: Duration = Duration::from_millis(100);
 /// Turns of each voter. After that the election timeout decides.
 const ROUNDS: u32 = 3;
-/// Pause before a leader is tried again that is not reachable.
-const PAUSE: Duration = Duration::from_millis(250);
+/// Time by which a voter may notice the failure of the leader later than a candidate, and still grant its Pre-Vote.
+const SKEW: Duration = Duration::from_millis(50);
+/// A message that comes within this time after the end of the connection may be the leader's last one.
+const LATE: Duration = Duration::from_millis(100);
+/// Time for which such a message counts. With the default timing, a leader that runs sends the next one before then.
+const LATE_LEASE: Duration = Duration::from_millis(250);
 
 /// Time at which this node heard the leader of a group last. A node that has heard it within the lease refuses Pre-Votes.
 ///
@@ -36,85 +46,148 @@ const PAUSE: Duration = Duration::from_millis(250);
 pub(super) struct Heard {
     /// Time for which a message of the leader counts.
     lease: Duration,
-    /// When the last one was answered. `None` if the connection to the leader has ended since.
-    last: Mutex<Option<Instant>>,
+    times: Mutex<Times>,
+    /// Notified with each change of `times`.
+    changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Times {
+    /// Time until which the last message counts. `None` if the connection has ended since.
+    until: Option<Instant>,
+    /// When the connection has last ended.
+    ended: Option<Instant>,
 }
 
 impl Heard {
     pub(super) fn new(lease: Duration) -> Self {
-        Self { lease, last: Mutex::default() }
+        Self { lease, times: Mutex::default(), changed: Notify::new() }
     }
 
     /// Notes a heartbeat or entries of the leader.
     pub(super) fn note(&self) {
-        *self.last.lock() = Some(Instant::now());
+        let (now, mut times) = (Instant::now(), self.times.lock());
+        let is_late = times.ended.is_some_and(|ended| now < ended + LATE);
+        times.until = Some(now + if is_late { self.lease.min(LATE_LEASE) } else { self.lease });
+        self.changed.notify_waiters();
     }
 
     fn forget(&self) {
-        *self.last.lock() = None;
+        *self.times.lock() = Times { until: None, ended: Some(Instant::now()) };
+        self.changed.notify_waiters();
+    }
+
+    /// Waits for at most [`SKEW`] until the leader is heard again or counts as gone. A refused Pre-Vote would cost a turn.
+    async fn await_verdict(&self) {
+        let changed = self.changed.notified();
+        if self.is_recent() {
+            _ = timeout(SKEW, changed).await;
+        }
     }
 
     /// Returns whether the leader was heard within its lease.
     pub(super) fn is_recent(&self) -> bool {
-        self.last.lock().is_some_and(|last| last.elapsed() < self.lease)
+        self.times.lock().until.is_some_and(|until| Instant::now() < until)
     }
 }
 
-/// Campaigns if the group is new, and then watches its leaders. Ends when the group stops.
+/// Campaigns if the group is new, and then watches the node on which this replica depends. Ends when the group stops.
 pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
     // Neither a campaign nor a connection to the leader is possible without the members.
     let wait = group.raft.wait(None);
     let Ok(known) = wait.metrics(|metrics| metrics.membership_config.log_id().is_some(), "members").await else {
         return;
     };
-    if group.replace(context.node, founder(known.membership_config.membership().voter_ids())).await.is_err() {
+    let founder = founder(known.membership_config.membership().voter_ids());
+    let first_election = group.replace(context.node, founder);
+    if let Some(Err(_)) =
+        unless_replaced(group.leadership.clone(), founder, Leadership::default(), first_election).await
+    {
         return;
     }
-    let mut leadership = group.leadership.clone();
+    let mut detector = Detector::new(Arc::clone(&context.channels));
+    let (mut ballot, mut transfer) = (group.ballot.clone(), group.transfer.subscribe());
+    let mut vote = ballot.borrow().vote;
     loop {
-        let leader = leadership.borrow_and_update().leader.filter(|leader| *leader != context.node);
-        let changed = match leader {
-            None => leadership.changed().await,
-            Some(leader) => tokio::select! {
-                changed = leadership.changed() => changed,
-                () = until_gone(&group, &context, leader) => match group.replace(context.node, leader).await {
-                    Ok(()) => continue,
-                    Err(_) => return,
-                },
-            },
+        let former = std::mem::replace(&mut vote, ballot.borrow_and_update().vote);
+        let voted = vote.leader_id;
+        // A candidate of the same term with a higher id deposes a leader, but cannot win without the entries of that leader.
+        let is_deposed = former == Vote::new_committed(voted.term, context.node) && !vote.committed;
+        let successor =
+            transfer.borrow_and_update().filter(|transfer| transfer.from == voted).map(|transfer| transfer.to);
+        let is_running = tokio::select! {
+            biased;
+            changed = ballot.changed() => changed.is_ok(),
+            changed = transfer.changed() => changed.is_ok(),
+            campaigned = group.campaign(vote, 1, 1), if is_deposed => campaigned.is_ok(),
+            handled = group.handle_failure(&mut detector, context.node, voted, successor) => handled.is_ok(),
         };
-        if changed.is_err() {
+        if !is_running {
             return;
         }
-    }
-}
-
-/// Waits until a connection to the leader has ended.
-async fn until_gone(group: &Group, context: &NodeContext, leader: NodeId) {
-    loop {
-        let ordinal = group.status().voters.get(&leader).map(|member| member.ordinal);
-        if let Some(ordinal) = ordinal
-            && context.channels.ended(leader, ordinal).await.is_ok()
-        {
-            return;
-        }
-        sleep(PAUSE).await;
     }
 }
 
 impl Group {
-    /// Campaigns in place of a leader that is gone, in turns with the other voters, until one of them is elected.
+    /// Waits for a failure of the node on which this replica depends, and replaces that node.
+    async fn handle_failure(
+        &self,
+        detector: &mut Detector,
+        node: NodeId,
+        voted: LeaderId,
+        successor: Option<NodeId>,
+    ) -> Result<(), Fatal<Types>> {
+        let needed = successor.unwrap_or(voted.node_id);
+        detector.watch(self.watched(node, needed));
+        detector.until_suspected(needed).await;
+        if successor.is_some() {
+            self.abort_transfer(Transfer { from: voted, to: needed }).await?;
+        } else {
+            detector.during(self.replace(node, needed)).await?;
+        }
+        // One failure is handled once.
+        detector.during(sleep(SUSPICION)).await;
+        Ok(())
+    }
+
+    /// Returns the nodes to watch. A voter watches all others, since a new leader can fail before a connection to it is open.
+    fn watched(&self, node: NodeId, needed: NodeId) -> Vec<(NodeId, Ordinal)> {
+        // Not `status`, whose metrics change after those of the ballot.
+        let stored = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
+        let membership = stored.membership();
+        let is_voter = membership.voter_ids().any(|voter| voter == node);
+        let watched = membership.voter_ids().filter(|voter| *voter != node && (is_voter || *voter == needed));
+        watched.filter_map(|voter| Some((voter, membership.get_node(&voter)?.ordinal))).collect()
+    }
+
+    /// Steps down and campaigns.
+    ///
+    /// Until an election timeout, openraft lets a leader that has resigned neither campaign nor vote for another node than its successor.
+    /// So the engine is given the request that the successor would have sent. That is safe, because the answer goes nowhere. The campaign is then
+    /// for a later term than that of the successor, which therefore cannot depose the winner when it returns.
+    async fn abort_transfer(&self, Transfer { from, to }: Transfer) -> Result<(), Fatal<Types>> {
+        let resigned = Vote { leader_id: from, committed: true };
+        if self.vote().await? != resigned {
+            return Ok(());
+        }
+        tracing::info!(group = %self.id, successor = %to, "lost the connection to the successor; starting an election");
+        let request = VoteRequest {
+            vote: Vote::new(from.term + 1, to),
+            last_log_id: Some(LogId::new(from, u64::MAX)),
+            leadership_transfer_from: Some(resigned),
+        };
+        // Both are queued at once: the new vote cancels this future.
+        let trigger = self.raft.trigger();
+        join(self.raft.vote(request), trigger.elect(true)).await.1
+    }
+
+    /// Campaigns in place of a leader or candidate that is gone, in turns with the other voters, until one of them is elected.
     async fn replace(&self, node: NodeId, gone: NodeId) -> Result<(), Fatal<Types>> {
         let vote = self.vote().await?;
         if vote.leader_id.node_id != gone {
             return Ok(());
         }
-        self.heard.forget();
-        self.quiescence.release();
-        // openraft then grants the vote of this node although the lease of the leader is not over.
-        let release = TransferLeaderRequest::new(vote, gone, None);
-        // A refusal means that there is a new vote.
-        drop(self.raft.handle_transfer_leader(release).await?);
+        self.release(vote).await?;
         let mut voters: Vec<NodeId> = self.status().voters.into_keys().filter(|voter| *voter != gone).collect();
         // The groups of one leader are spread over the others.
         let first = usize::from(self.id.get()) % voters.len().max(1);
@@ -124,8 +197,34 @@ impl Group {
         if vote.leader_id.term > 0 {
             tracing::info!(group = %self.id, leader = %gone, "lost the connection to the leader; starting an election");
         }
-        // The successor has to be watched from its election on.
-        unless_replaced(self.leadership.clone(), gone, self.campaign(vote, turns, all)).await.unwrap_or(Ok(()))
+        self.campaign(vote, turns, all).await
+    }
+
+    /// Stops honouring the lease of the leader that has this vote.
+    async fn release(&self, vote: Vote) -> Result<(), Fatal<Types>> {
+        self.quiescence.release();
+        // openraft then grants the vote of this node although the lease of the leader is not over.
+        let release = TransferLeaderRequest::new(vote, vote.leader_id.node_id, None);
+        // A refusal means that there is a new vote.
+        drop(self.raft.handle_transfer_leader(release).await?);
+        // Only now, so that the engine handles a waiting Pre-Vote after the release.
+        self.heard.forget();
+        Ok(())
+    }
+
+    /// Answers a Pre-Vote. It is refused while this node leads, or hears a leader.
+    pub(super) async fn pre_vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, Fatal<Types>> {
+        let (own, candidate) = (self.vote().await?, request.vote.leader_id);
+        // A leader that campaigns has stepped down.
+        if candidate.node_id == own.leader_id.node_id && candidate.term > own.leader_id.term {
+            self.release(own).await?;
+        }
+        self.heard.await_verdict().await;
+        let mut response = self.raft.pre_vote(request).await.map_err(|_| Fatal::Stopped)?;
+        // The engines of a quiescent group take the lease of its leader for expired.
+        let leads = self.leadership.borrow().ours && self.quiescence.has_lease();
+        response.vote_granted &= !leads && !self.heard.is_recent();
+        Ok(response)
     }
 
     /// Waits for `turns` turns, and then campaigns once in `all` turns while this node's vote is `vote`.
@@ -149,5 +248,45 @@ impl Group {
         let (answer, vote) = oneshot::channel();
         self.raft.external_request(move |state| _ = answer.send(*state.vote_ref())).await?;
         vote.await.map_err(|_| Fatal::Stopped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEASE: Duration = Duration::from_millis(620);
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_leader_that_outlives_its_connection_gets_a_lease_again() {
+        let heard = Heard::new(LEASE);
+        heard.forget();
+        for lease in [LATE_LEASE, LEASE] {
+            heard.note();
+            sleep(lease * 9 / 10).await;
+            assert!(heard.is_recent(), "{lease:?}");
+            sleep(lease / 10).await;
+            assert!(!heard.is_recent(), "{lease:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pre_vote_waits_briefly_for_the_failure_detector() {
+        let heard = Heard::new(LEASE);
+        let wait = async || {
+            let began = Instant::now();
+            heard.await_verdict().await;
+            began.elapsed()
+        };
+        heard.note();
+        assert_eq!(wait().await, SKEW);
+        for event in [Heard::note, Heard::forget] {
+            let happen = async {
+                sleep(SKEW / 2).await;
+                event(&heard);
+            };
+            assert_eq!(tokio::join!(wait(), happen).0, SKEW / 2);
+        }
+        assert_eq!(wait().await, Duration::ZERO);
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_supervise::Supervisor;
 use covey_types::{GroupId, NodeId};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::{ReadPolicy, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -19,7 +20,7 @@ use tokio_util::task::TaskTracker;
 use super::backlog::Backlog;
 use super::driver::{Driver, GroupMachine, Progress};
 use super::failover::Heard;
-use super::leadership::Watcher;
+use super::leadership::{Ballot, Transfer, Watcher};
 use super::log_store::LogStore;
 use super::network::client::Factory;
 use super::network::rate::Rate;
@@ -51,16 +52,19 @@ pub(super) struct Group {
     pub(super) backlog: Arc<Backlog>,
     /// Leader of the group, as known by this node.
     pub(super) leadership: watch::Receiver<Leadership>,
-    /// Last term in which this node began to transfer its leadership. It accepts no commands in that term any more,
-    /// even if the transfer fails.
-    pub(super) resigned: watch::Sender<Option<u64>>,
+    /// Vote and membership of this replica.
+    pub(super) ballot: watch::Receiver<Ballot>,
+    /// Last transfer that this node has begun. It accepts no commands in that term any more, even if the transfer fails.
+    pub(super) transfer: watch::Sender<Option<Transfer>>,
+    /// Held during a transfer. Two successors would campaign against each other.
+    pub(super) transferring: tokio::sync::Mutex<()>,
     /// When a snapshot last did not fit into the volume.
     pub(super) lacked_room: Mutex<Option<Instant>>,
     /// When the log last said that a snapshot has failed for another reason.
     pub(super) warned_of_snapshot: Mutex<Option<Instant>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
-    /// Whether the engine may sleep.
+    /// Replaces the heartbeats of the engine while the group is idle.
     pub(super) quiescence: Arc<Quiescence>,
     /// The longest election timeout.
     pub(super) election_max: Duration,
@@ -172,7 +176,8 @@ impl Group {
         let raft = Raft::new(parts.context.node, Arc::clone(&parts.config), factory, log, driver);
         let raft = raft.await.map_err(|error| failed(error.to_string()))?;
         let (proposals, queue) = mpsc::unbounded_channel();
-        let resigned = watch::Sender::new(None);
+        let transfer = watch::Sender::new(None);
+        let (ballot_sender, ballot) = watch::channel(Ballot::of(&raft.server_metrics().borrow_watched()));
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         // Both may end before the node stops, together with their engine.
         let (supervisor, never) = (&parts.supervisor, CancellationToken::new());
@@ -184,7 +189,8 @@ impl Group {
             group: id,
             raft: raft.clone(),
             applied_leader: progress.leader.subscribe(),
-            resigned: resigned.subscribe(),
+            transfer: transfer.subscribe(),
+            ballot: ballot_sender,
             leadership: leadership_sender,
             quiescence: Arc::clone(&quiescence),
             election_max,
@@ -198,7 +204,9 @@ impl Group {
             progress,
             backlog,
             leadership,
-            resigned,
+            ballot,
+            transfer,
+            transferring: tokio::sync::Mutex::default(),
             lacked_room: Mutex::default(),
             warned_of_snapshot: Mutex::default(),
             heard: Arc::new(Heard::new(election_max)),

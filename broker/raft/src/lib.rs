@@ -15,6 +15,7 @@
 //! reading at [`RaftGroups`].
 
 mod backlog;
+mod detector;
 mod driver;
 mod failover;
 #[cfg(test)]
@@ -198,7 +199,9 @@ impl RaftGroups {
                 if let Err(error) = group.raft.shutdown().await {
                     tracing::warn!(group = %group.id, %error, "failed to stop a group");
                 }
-                // The next start has less of the log to apply.
+            }
+            // The next start has less of the log to apply. An engine that ran meanwhile would disturb the election of its successor.
+            for group in groups.values() {
                 if let Err(error) = group.checkpoint().await {
                     tracing::warn!(group = %group.id, %error, "failed to write the state");
                 }
@@ -315,7 +318,8 @@ impl RaftGroups {
     /// Transfers the leadership to a voter that has every entry, and returns when it leads. Only on the leader.
     ///
     /// # Errors
-    /// Returns [`ChangeError`] if this node does not lead, or the voter lacks entries or did not take over in time.
+    /// Returns [`ChangeError`] if this node does not lead, or the voter does not answer, lacks entries or did not take over in time.
+    /// Another voter may lead then.
     pub fn transfer_leader(&self, group: GroupId, to: NodeId) -> BoxFuture<'_, Result<(), ChangeError>> {
         Box::pin(async move {
             let group = self.group(group).ok_or(ChangeError::Stopped)?;

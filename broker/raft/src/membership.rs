@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use covey_types::NodeId;
-use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use tokio::time::timeout;
+use openraft::{ChangeMembers, Instant as _};
+use tokio::time::{Instant, timeout};
 
 use super::group::{Group, chain};
-use super::raft::Types;
+use super::leadership::Transfer;
+use super::raft::{LeaderId, Types};
 use super::types::{ChangeError, Member};
 
 /// Most entries that a learner may lack to become a voter; it gets the rest while the change is committed.
@@ -101,19 +102,28 @@ impl Group {
         result.map(drop).map_err(refused)
     }
 
-    /// Waits until a follower answers and lacks at most [`AT_THE_TAIL`] entries.
+    /// Waits until a follower has just answered and lacks at most [`AT_THE_TAIL`] entries.
     async fn await_tail(&self, id: NodeId) -> Result<(), ChangeError> {
         // The metrics of a quiescent group do not change.
         self.quiescence.activate();
-        let mut metrics = self.raft.metrics();
+        // The engine sends no heartbeat to a follower that has answered within this time.
+        let recent = Duration::from_millis(self.raft.config().heartbeat_min_interval.unwrap_or(0));
+        let (asked, mut metrics) = (Instant::now(), self.raft.metrics());
+        let mut needs_heartbeat = true;
         loop {
             let status = self.status();
-            if status.is_close(id, AT_THE_TAIL) {
+            let answered = metrics.borrow_watched().heartbeat.as_ref().and_then(|answered| *answered.get(&id)?);
+            if answered.is_some_and(|sent| sent.elapsed() <= asked.elapsed() + recent)
+                && status.is_close(id, AT_THE_TAIL)
+            {
                 return Ok(());
             }
             // Only a leader reports lags.
             if status.lag.is_empty() {
                 return Err(ChangeError::NotLeader(status.leader));
+            }
+            if std::mem::take(&mut needs_heartbeat) {
+                self.raft.trigger().heartbeat().await.map_err(|_| ChangeError::Stopped)?;
             }
             metrics.changed().await.map_err(|_| ChangeError::Stopped)?;
         }
@@ -121,6 +131,7 @@ impl Group {
 
     /// Transfers the leadership. Commands are refused from then on, until a node leads in a higher term.
     pub(super) async fn transfer_leader(&self, to: NodeId) -> Result<(), ChangeError> {
+        let _alone = self.transferring.lock().await;
         let status = self.status();
         if !self.leadership.borrow().ours {
             return Err(ChangeError::NotLeader(status.leader));
@@ -134,10 +145,11 @@ impl Group {
         timeout(TAIL_WAIT, self.await_tail(to)).await.map_err(|_| ChangeError::Behind(to))??;
         let mut leadership = self.leadership.clone();
         let before = leadership.borrow().term;
+        let from = LeaderId { term: before, node_id: *self.raft.node_id() };
         self.raft.trigger().transfer_leader(to).await.map_err(|_| ChangeError::Stopped)?;
         // Only now, since the caller may drop this future. An engine that was not told keeps sending heartbeats, so no other
         // node would be elected in place of this one.
-        self.resigned.send_replace(Some(before));
+        self.transfer.send_replace(Some(Transfer { from, to }));
         let landed = leadership.wait_for(|now| now.term > before && now.leader.is_some());
         match timeout(self.election_max * 4, landed).await {
             Ok(Ok(now)) if now.leader == Some(to) => Ok(()),

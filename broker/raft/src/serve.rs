@@ -114,7 +114,8 @@ impl RaftGroups {
         Box::pin(async move {
             let group = self.group(id).ok_or(ProposeError::Stopped)?;
             let mut asked = BTreeSet::new();
-            let mut next = group.leadership.borrow().leader;
+            let known = *group.leadership.borrow();
+            let mut next = known.leader;
             while let Some(leader) = next.filter(|leader| asked.insert(*leader)) {
                 let asking = async {
                     if leader == self.node() {
@@ -124,7 +125,8 @@ impl RaftGroups {
                     let request = proto::ProposeRequest { group: u32::from(id.get()), command: command.clone() };
                     forward::read_propose(peer.propose(request).await)
                 };
-                let result = unless_replaced(self.leadership(id), leader, asking).await.ok_or(ProposeError::Unknown)?;
+                let result =
+                    unless_replaced(self.leadership(id), leader, known, asking).await.ok_or(ProposeError::Unknown)?;
                 match result {
                     Err(ProposeError::NotLeader(hint)) => next = hint,
                     other => return other,
@@ -142,7 +144,8 @@ impl RaftGroups {
         Box::pin(async move {
             let group = self.group(id).ok_or(ReadError::Stopped)?;
             let mut asked = BTreeSet::new();
-            let mut next = group.leadership.borrow().leader;
+            let known = *group.leadership.borrow();
+            let mut next = known.leader;
             while let Some(leader) = next.filter(|leader| asked.insert(*leader)) {
                 let asking = async {
                     if leader == self.node() {
@@ -152,7 +155,8 @@ impl RaftGroups {
                     let request = proto::ReadIndexRequest { group: u32::from(id.get()) };
                     forward::read_read_index(peer.read_index(request).await)
                 };
-                let result = unless_replaced(self.leadership(id), leader, asking).await.ok_or(ReadError::NoQuorum)?;
+                let result =
+                    unless_replaced(self.leadership(id), leader, known, asking).await.ok_or(ReadError::NoQuorum)?;
                 match result {
                     Err(ReadError::NotLeader(hint)) => next = hint,
                     other => return other,

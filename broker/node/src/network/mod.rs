@@ -132,7 +132,8 @@ impl Network {
     /// without a confirmation within `timeout`, or once another node leads.
     pub(crate) async fn await_route(&self, index: u64, timeout: Duration) -> bool {
         let leadership = self.raft.leadership(GroupId::META);
-        let Some(leader) = leadership.borrow().leader else { return false };
+        let known = *leadership.borrow();
+        let Some(leader) = known.leader else { return false };
         let asked = async {
             if leader == self.node {
                 return self.ask_grantor(|answer| Request::AwaitRoute(index, answer)).await;
@@ -141,7 +142,8 @@ impl Network {
             self.peer(leader).await?.await_route(AwaitRouteRequest { index }).await.ok().map(|_| ())
         };
         // A leader that lost its majority does not answer.
-        matches!(tokio::time::timeout(timeout, unless_replaced(leadership, leader, asked)).await, Ok(Some(Some(()))))
+        let answer = tokio::time::timeout(timeout, unless_replaced(leadership, leader, known, asked)).await;
+        matches!(answer, Ok(Some(Some(()))))
     }
 
     fn next_link(&self) -> LinkId {

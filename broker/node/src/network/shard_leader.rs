@@ -1,34 +1,39 @@
 //! Finds the leader of a shard, opens a link to it, and ends that link when another node leads.
 //!
-//! A node with a replica learns the leader from Raft. Any other node sends `Attach` to all voters at once, and takes the one that answers:
-//! a node that does not lead closes the link. So a voter that is dead or silent delays nothing (docs/adr/0064-search-for-a-leader.md).
+//! A node sends `Attach` to all members at once, and takes the one that answers: a node that does not lead closes the link. So a member
+//! that is dead or silent delays nothing (docs/adr/0064-search-for-a-leader.md). While the voters change, any member can lead, and a
+//! replica can name an outdated leader.
 
-use std::future::{pending, ready};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_raft::until_replaced;
+use covey_raft::{Purpose, until_replaced};
 use covey_types::{GroupId, NodeId, ShardId};
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, once};
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::Network;
 use crate::channel::outgoing;
 use crate::frame;
-use crate::membership::{has_replica, voters_of};
+use crate::membership::has_replica;
 use crate::shard::{Link, LinkSender, ShardDialer, ToShard};
 
 /// Timeout of the connection to a node, and of the opening of a stream on it.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause before a voter is asked again.
-const VOTER_PAUSE: Duration = Duration::from_millis(20);
-/// Pause before each question to another member. It leads only while the voters change.
-const MEMBER_PAUSE: Duration = Duration::from_millis(250);
-/// Time for which a successor is sought after the pings of the leader have stopped. If it stays silent, its link ends by then.
+/// Time for which a node with a replica asks only the leader that it follows. A deposed leader might answer sooner.
+const HEAD_START: Duration = Duration::from_millis(100);
+/// Shortest pause before a member is asked again.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// Longest such pause.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Between these, the pause is the time that the search has taken, divided by this.
+const PAUSE_DIVISOR: u32 = 16;
+/// Shortest time for which a successor is sought after the pings of the leader have stopped.
 const SUSPICION: Duration = Duration::from_secs(3);
 
 impl ShardDialer for Network {
@@ -36,29 +41,21 @@ impl ShardDialer for Network {
         Box::pin(async move {
             let (mut leadership, mut members) = (self.raft.leadership(GroupId::shard(shard)), self.meta.changes());
             let known = *leadership.borrow_and_update();
-            let has_replica = self.has_replica(shard);
-            if has_replica && known.leader == Some(self.node) {
+            if known.ours {
                 return self.local_link(shard).filter(|link| link.to.send(attach));
             }
-            let opening = async {
-                if has_replica {
-                    Some((known.leader?, self.remote_link(known.leader?, &attach).await?))
-                } else {
-                    self.search(shard, &attach, None).await
-                }
-            };
+            let followed = known.leader.filter(|leader| *leader != self.node && self.has_replica(shard));
             let (leader, Link { to, from }) = tokio::select! {
-                opened = opening => opened?,
-                // Connecting to a node that is gone takes a second, and its groups have another leader long before.
+                found = self.find(&attach, followed) => found?,
+                // This node may lead now.
                 Ok(()) = leadership.changed() => return None,
-                // The shard may have other voters now.
-                Ok(()) = members.changed(), if !has_replica => return None,
+                Ok(()) = members.changed() => return None,
             };
             // The connection to a node that has fallen silent lasts for seconds.
             let replaced = async move {
                 tokio::select! {
-                    () = until_replaced(leadership, leader, known.term) => {}
-                    () = self.until_successor_answers(shard, &attach, leader) => {}
+                    () = until_replaced(leadership, leader, known) => {}
+                    () = self.until_successor_answers(&attach, leader) => {}
                 }
             };
             Some(Link { to, from: from.take_until(replaced).boxed() })
@@ -71,46 +68,53 @@ impl Network {
         has_replica(&self.raft, self.node, GroupId::shard(shard), &self.meta.roster(&self.raft))
     }
 
+    /// Like [`search`](Self::search) among all members, with a [`HEAD_START`] for `followed`.
+    async fn find(&self, attach: &ToShard, followed: Option<NodeId>) -> Option<(NodeId, Link)> {
+        let Some(leader) = followed else { return self.search(attach, None).await };
+        tokio::select! {
+            found = self.ask_until_attached(leader, attach) => Some(found),
+            Some(found) = sleep(HEAD_START).then(|()| self.search(attach, followed)) => Some(found),
+        }
+    }
+
     /// Asks all other members but `except` until one leads the shard, and returns it with its link. `None` if there is none to ask.
-    async fn search(&self, shard: ShardId, attach: &ToShard, except: Option<NodeId>) -> Option<(NodeId, Link)> {
+    async fn search(&self, attach: &ToShard, except: Option<NodeId>) -> Option<(NodeId, Link)> {
         let roster = self.meta.roster(&self.raft);
-        let (voters, _) = voters_of(GroupId::shard(shard), &roster);
         let asked = roster.nodes().filter(|node| *node != self.node && Some(*node) != except);
-        let mut answers: FuturesUnordered<_> =
-            asked.map(|node| self.ask_until_attached(node, voters.contains_key(&node), attach)).collect();
+        let mut answers: FuturesUnordered<_> = asked.map(|node| self.ask_until_attached(node, attach)).collect();
         answers.next().await
     }
 
     /// Opens links to a node until it answers as the leader. The link that it returns still has that answer.
-    async fn ask_until_attached(&self, node: NodeId, is_voter: bool, attach: &ToShard) -> (NodeId, Link) {
+    async fn ask_until_attached(&self, node: NodeId, attach: &ToShard) -> (NodeId, Link) {
+        let began = Instant::now();
         loop {
-            if !is_voter {
-                sleep(MEMBER_PAUSE).await;
-            }
             if let Some(Link { to, mut from }) = self.remote_link(node, attach).await
                 && let Some(answer) = from.next().await
             {
                 return (node, Link { to, from: once(ready(answer)).chain(from).boxed() });
             }
-            sleep(VOTER_PAUSE).await;
+            sleep((began.elapsed() / PAUSE_DIVISOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
         }
     }
 
-    /// Resolves when the pings of `leader` have stopped and another node answers in its place; never on a node with a replica. Lost
+    /// Resolves when the pings of `leader` have stopped and another node answers in its place. Lost
     /// pings alone must not end the link, because the node would send all again over a network that may be saturated.
-    async fn until_successor_answers(&self, shard: ShardId, attach: &ToShard, leader: NodeId) {
+    async fn until_successor_answers(&self, attach: &ToShard, leader: NodeId) {
         let Some(ordinal) = self.meta.state.read().member(leader).map(|member| member.ordinal) else { return };
         loop {
             // A leader that cannot be reached for pings is under suspicion too.
             drop(self.channels.ended(leader, ordinal).await);
-            let successor = async {
-                // Asked each time: the node may have given its replica up since it opened the link.
-                if self.has_replica(shard) || self.search(shard, attach, Some(leader)).await.is_none() {
-                    pending::<()>().await;
+            // The search goes on meanwhile, since connecting to a silent node takes a second.
+            let reached = async {
+                sleep(SUSPICION).await;
+                while self.channels.channel(leader, ordinal, Purpose::Watch).await.is_err() {
+                    sleep(SUSPICION).await;
                 }
             };
-            if timeout(SUSPICION, successor).await.is_ok() {
-                return;
+            tokio::select! {
+                Some(_) = self.search(attach, Some(leader)) => return,
+                () = reached => {}
             }
         }
     }

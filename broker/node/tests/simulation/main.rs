@@ -20,6 +20,7 @@ mod departure;
 #[expect(dead_code, reason = "the tests of the log use the rest")]
 #[path = "../../../log/src/segment/tests/sim.rs"]
 mod disk;
+mod failover;
 mod faults;
 mod files;
 mod formation;
@@ -75,6 +76,7 @@ const EXPECTED: &[&str] = &[
     schedules::REFUSALS,
     schedules::RESENT_CLAIMS,
     schedules::OVERTAKEN_WRITES,
+    failover::WAITS,
     quiescence::FAILOVERS,
     resubscribe::ROUNDS,
     ballast::GRANTED,

@@ -12,7 +12,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use crate::client::Pace;
 use crate::faults::Fault;
 use crate::world::World;
-use crate::{formation, quiescence, resubscribe, schedules};
+use crate::{failover, formation, quiescence, resubscribe, schedules};
 
 /// Faults that can come any number of times, in a cluster of any size.
 pub(crate) const KINDS: [Fault; 16] = [
@@ -178,12 +178,16 @@ fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {
         0 | 8 => schedules::refuse_an_entry,
         2 => schedules::outwait_an_entry,
         // These seeds have five nodes.
-        3 => schedules::end_an_epoch_during_a_will,
+        3 => |world| {
+            schedules::end_an_epoch_during_a_will(world);
+            failover::run(world);
+        },
         6 => schedules::unbalance_the_leaders,
         // The second kind has five nodes.
         7 | 23 => quiescence::run,
         12 if subject != Some(Subject::RetainedLimit) => resubscribe::run,
         14 | 34 if subject.is_none() => schedules::overtake_a_retained_write,
+        15 => failover::run,
         _ if subject == Some(Subject::SubscriptionLimit) && seed % 2 == 1 => schedules::resend_a_claim,
         _ => return None,
     })

@@ -7,6 +7,7 @@ use covey_types::{GroupId, ShardId};
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 
 use crate::calls::{APPENDS, VOTES};
+use crate::failover::FAILURES;
 use crate::faults::{Fault, inject, rush};
 use crate::history::{count, counted};
 use crate::network::Link;
@@ -19,15 +20,6 @@ use crate::world::{ELECTIONS, SHARDS, World};
 pub(crate) const FAILOVERS: &str = "failovers of quiescent groups";
 /// Length of a fault: longer than an election timeout, and shorter than the lease of a node.
 const FAULT: Duration = Duration::from_secs(2);
-/// Faults of a leader, each with the milliseconds in which its groups must have other leaders (docs/performance.md#goals).
-const FAILURES: [(Fault, u64); 6] = [
-    (Fault::OrderlyStop, 500),
-    (Fault::Kill, 500),
-    (Fault::PowerCut, 1000),
-    (Fault::Pause, 1000),
-    (Fault::Isolation, 1000),
-    (Fault::CutOutbound, 1000),
-];
 
 pub(crate) fn run(world: &mut World) {
     await_spread_leaders(world);

@@ -64,11 +64,7 @@ pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -
         }
         KIND_PRE_VOTE => {
             let request: VoteRequest<Types> = decode(&request.payload).map_err(|error| malformed(&error))?;
-            let mut response = raft.pre_vote(request).await.map_err(|error| stopped(&error))?;
-            // The engines of a quiescent group take the lease of its leader for expired.
-            let leads = group.leadership.borrow().ours && group.quiescence.has_lease();
-            response.vote_granted &= !leads && !group.heard.is_recent();
-            reply(&response)
+            reply(&group.pre_vote(request).await.map_err(|error| stopped(&error))?)
         }
         KIND_TRANSFER => {
             let request: TransferLeaderRequest<Types> = decode(&request.payload).map_err(|error| malformed(&error))?;

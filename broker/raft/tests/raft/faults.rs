@@ -10,9 +10,7 @@ use parking_lot::RwLock;
 use tokio::time::{sleep, timeout};
 
 use crate::harness::{GROUP, PATIENCE, POISON, TestCluster, UNREADABLE, command, eventually, members, parse, quiet};
-use covey_contract::config::Raft as Timing;
 use covey_raft::{ChangeError, ProposeError, RaftGroups, ReadError, Tuning};
-use covey_types::NodeId;
 
 type Nodes = Arc<RwLock<BTreeMap<u64, RaftGroups>>>;
 
@@ -101,31 +99,6 @@ async fn it_survives_while_snapshots_and_purges_run() {
         assert!(status.snapshot >= status.purged, "node {id}: {status:?}");
     }
     cluster.assert_no_fatal();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_leader_that_is_gone_is_replaced_before_the_election_timeout() {
-    let mut cluster = TestCluster::new(quiet());
-    let [heartbeat, election_min, election_max] = [1, 8, 9].map(Duration::from_secs);
-    cluster.timing = Timing { heartbeat, election_min, election_max };
-    cluster.form().await;
-    cluster.write(GROUP, command(1, 1, 0)).await;
-    let old = cluster.leader(GROUP).await;
-    cluster.converged(GROUP).await;
-    // Each group begins to watch by itself, once it knows the members.
-    let followed = |id| {
-        cluster
-            .groups
-            .iter()
-            .filter(|group| cluster.cluster(id).leadership(**group).borrow().leader == Some(NodeId::new(old)))
-            .count()
-    };
-    let watching = |id| cluster.net.watching.read().get(&(id, old)).map(|clones| Arc::strong_count(clones) - 1);
-    let is_watched = || (1..=3).all(|id| id == old || watching(id) == Some(followed(id)));
-    eventually("the followers do not watch the leader", is_watched).await;
-    cluster.net.cut(old);
-    let new = cluster.leader_where(GROUP, |id| id != old);
-    timeout(Duration::from_secs(7), new).await.expect("the voters waited for the election timeout");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -8,6 +8,7 @@
 )]
 
 mod backlog;
+mod failover;
 mod faults;
 mod formation;
 mod harness;

@@ -31,6 +31,10 @@ pub(crate) struct Net {
     pub(crate) unwatched: RwLock<BTreeSet<(u64, u64)>>,
     /// By pair of nodes: each group of the first one that watches the second one holds a clone.
     pub(crate) watching: RwLock<BTreeMap<(u64, u64), Arc<()>>>,
+    /// Pairs of nodes: the second one gets no Pre-Votes, votes and transfers from the first one.
+    pub(crate) lost_calls: RwLock<BTreeSet<(u64, u64)>>,
+    /// Nodes that get no replies to those calls.
+    pub(crate) lost_replies: RwLock<BTreeSet<u64>>,
     /// Nodes that take 200 ms for each request with large entries.
     pub(crate) slow: RwLock<BTreeSet<u64>>,
     /// If true, followers process each append request, but the leader receives an error instead of the reply.
@@ -152,9 +156,12 @@ impl covey_rpc::Service for Service {
     async fn raft(&self, request: proto::RaftRequest) -> Result<proto::RaftReply, Status> {
         let from = request.from;
         self.net.check(from, self.node)?;
+        if self.net.lost_calls.read().contains(&(from, self.node)) {
+            return Err(Status::unavailable("lost"));
+        }
         let reply = self.cluster.serve_raft(request).await?;
         self.net.check(from, self.node)?;
-        Ok(reply)
+        if self.net.lost_replies.read().contains(&from) { Err(Status::unavailable("lost")) } else { Ok(reply) }
     }
 
     fn append(&self, requests: Messages<proto::RaftRequest>) -> Messages<proto::RaftReply> {

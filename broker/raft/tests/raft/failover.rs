@@ -1,0 +1,148 @@
+//! Failures of a leader, and of its successor at each step of a transfer. The election timeout is too long to help.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use covey_contract::config::Raft as Timing;
+use covey_contract::proto::RaftRequest;
+use covey_raft::ChangeError;
+use covey_types::NodeId;
+use tokio::time::{sleep, timeout};
+
+use crate::harness::{GROUP, TestCluster, command, eventually, quiet};
+
+/// Time in which the group has to serve again. It is below the election timeout.
+const LIMIT: Duration = Duration::from_secs(6);
+/// Kind of a request for a vote.
+const VOTE: u32 = 2;
+
+/// Three nodes that watch each other, by their roles.
+struct Handover {
+    cluster: TestCluster,
+    leader: u64,
+    /// Its id is above that of `third`.
+    successor: u64,
+    third: u64,
+    /// Term of `leader`.
+    term: u64,
+}
+
+impl Handover {
+    async fn new() -> Self {
+        let mut cluster = TestCluster::new(quiet());
+        let [heartbeat, election_min, election_max] = [1, 8, 9].map(Duration::from_secs);
+        cluster.timing = Timing { heartbeat, election_min, election_max };
+        cluster.form().await;
+        cluster.write(GROUP, command(1, 1, 0)).await;
+        let leader = cluster.leader(GROUP).await;
+        cluster.converged(GROUP).await;
+        // Each group begins to watch by itself, once it knows the members.
+        let by_all_groups = |clones: &&Arc<()>| Arc::strong_count(clones) > cluster.groups.len();
+        let pairs = || cluster.net.watching.read().values().filter(by_all_groups).count();
+        eventually("the voters do not watch each other", || pairs() == 6).await;
+        let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+        let term = cluster.cluster(leader).status(GROUP).term;
+        Self { cluster, leader, successor: others[1], third: others[0], term }
+    }
+
+    async fn transfer(&self) -> Result<(), ChangeError> {
+        self.cluster.cluster(self.leader).transfer_leader(GROUP, NodeId::new(self.successor)).await
+    }
+
+    /// Begins the transfer, and cuts the successor off when the leader has resigned and `voters` have voted.
+    async fn fail_after_votes_of(&self, voters: &[u64]) {
+        let known = |id| *self.cluster.cluster(id).leadership(GROUP).borrow();
+        let is_reached = || !known(self.leader).ours && voters.iter().all(|id| known(*id).term > self.term);
+        tokio::select! {
+            result = self.transfer() => unreachable!("the transfer has ended with {result:?}"),
+            () = eventually("the transfer does not proceed", is_reached) => self.cluster.net.cut(self.successor),
+        }
+        self.demand_a_leader_after(self.term).await;
+    }
+
+    async fn demand_a_leader_after(&self, term: u64) {
+        let is_new = |id| self.cluster.cluster(id).status(GROUP).term > term;
+        let elected = timeout(LIMIT, self.cluster.leader_where(GROUP, is_new)).await;
+        let leader = self.cluster.cluster(elected.expect("the voters have waited for the election timeout"));
+        leader.propose(GROUP, command(2, term.try_into().unwrap(), 0)).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_gone_is_replaced_before_the_election_timeout() {
+    let it = Handover::new().await;
+    it.cluster.net.cut(it.leader);
+    it.demand_a_leader_after(it.term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_does_not_resign_for_a_voter_that_has_just_failed() {
+    let it = Handover::new().await;
+    it.cluster.net.cut(it.successor);
+    // Its last answer is then too old for a transfer, but it does not count as silent yet.
+    sleep(it.cluster.timing.heartbeat).await;
+    assert_eq!(it.transfer().await, Err(ChangeError::Behind(NodeId::new(it.successor))));
+    assert!(it.cluster.cluster(it.leader).leadership(GROUP).borrow().ours);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_successor_that_fails_before_its_campaign_is_replaced() {
+    let it = Handover::new().await;
+    it.cluster.net.lost_calls.write().insert((it.leader, it.successor));
+    it.fail_after_votes_of(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_that_fails_with_all_votes_is_replaced() {
+    let it = Handover::new().await;
+    it.cluster.net.lost_replies.write().insert(it.successor);
+    it.fail_after_votes_of(&[it.leader, it.third]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_that_fails_with_the_vote_of_the_former_leader_is_replaced() {
+    let it = Handover::new().await;
+    it.cluster.net.lost_replies.write().insert(it.successor);
+    it.cluster.net.lost_calls.write().insert((it.successor, it.third));
+    it.fail_after_votes_of(&[it.leader]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_that_fails_without_the_vote_of_the_former_leader_is_replaced() {
+    let it = Handover::new().await;
+    it.cluster.net.lost_replies.write().insert(it.successor);
+    it.cluster.net.lost_calls.write().insert((it.successor, it.leader));
+    it.fail_after_votes_of(&[it.third]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_that_returns_follows_the_next_leader() {
+    let it = Handover::new().await;
+    it.cluster.net.lost_calls.write().extend([(it.successor, it.leader), (it.successor, it.third)]);
+    it.fail_after_votes_of(&[it.successor]).await;
+    let known = |id| it.cluster.cluster(id).status(GROUP);
+    let term = known(it.third).term;
+    it.cluster.net.heal();
+    eventually("the candidate has no leader", || known(it.successor).leader.is_some()).await;
+    assert_eq!(known(it.successor).term, term);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_a_candidate_of_its_own_term_deposes_campaigns_again() {
+    let it = Handover::new().await;
+    let [leader, candidate] = [it.leader, 9].map(|id| (it.term, NodeId::new(id)));
+    // The vote, the last log id, and the leader whose lease does not count.
+    let request = ((candidate, false), Some((leader, u64::MAX)), Some((leader, true)));
+    let payload = postcard::to_extend(&request, Vec::new()).unwrap().into();
+    let request = RaftRequest { group: GROUP.get().into(), from: 9, to: it.leader, kind: VOTE, payload };
+    it.cluster.cluster(it.leader).serve_raft(request).await.unwrap();
+    it.demand_a_leader_after(it.term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_transfers_at_once_the_second_is_refused() {
+    let it = Handover::new().await;
+    let leader = it.cluster.cluster(it.leader);
+    let results = tokio::join!(biased; it.transfer(), leader.transfer_leader(GROUP, NodeId::new(it.third)));
+    assert!(matches!(results, (Ok(()), Err(ChangeError::NotLeader(_)))), "{results:?}");
+}
