@@ -107,19 +107,26 @@ pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
     }
     let mut detector = Detector::new(Arc::clone(&context.channels));
     let (mut ballot, mut transfer) = (group.ballot.clone(), group.transfer.subscribe());
-    let mut vote = ballot.borrow().vote;
+    // Last term that this node has won.
+    let mut won = None;
     loop {
-        let former = std::mem::replace(&mut vote, ballot.borrow_and_update().vote);
+        let vote = ballot.borrow_and_update().vote;
         let voted = vote.leader_id;
-        // A candidate of the same term with a higher id deposes a leader, but cannot win without the entries of that leader.
-        let is_deposed = former == Vote::new_committed(voted.term, context.node) && !vote.committed;
+        if vote.committed && voted.node_id == context.node {
+            won = Some(voted.term);
+        }
+        // A candidate of the same term with a higher id deposes a leader. It rarely wins, since it lacks the entries of that leader.
+        let is_deposed = won == Some(voted.term) && !vote.committed;
         let successor =
             transfer.borrow_and_update().filter(|transfer| transfer.from == voted).map(|transfer| transfer.to);
         let is_running = tokio::select! {
             biased;
             changed = ballot.changed() => changed.is_ok(),
             changed = transfer.changed() => changed.is_ok(),
-            campaigned = group.campaign(vote, 1, 1), if is_deposed => campaigned.is_ok(),
+            campaigned = group.campaign(vote, 1, 1), if is_deposed => {
+                won = None;
+                campaigned.is_ok()
+            }
             handled = group.handle_failure(&mut detector, context.node, voted, successor) => handled.is_ok(),
         };
         if !is_running {
@@ -163,8 +170,9 @@ impl Group {
     /// Steps down and campaigns.
     ///
     /// Until an election timeout, openraft lets a leader that has resigned neither campaign nor vote for another node than its successor.
-    /// So the engine is given the request that the successor would have sent. That is safe, because the answer goes nowhere. The campaign is then
-    /// for a later term than that of the successor, which therefore cannot depose the winner when it returns.
+    /// So the engine is given the request that the successor would have sent. That is safe: the answer goes nowhere, and a real
+    /// request is still checked against the log. The campaign is then for a later term than that of the successor, which therefore
+    /// cannot depose the winner when it returns.
     async fn abort_transfer(&self, Transfer { from, to }: Transfer) -> Result<(), Fatal<Types>> {
         let resigned = Vote { leader_id: from, committed: true };
         if self.vote().await? != resigned {
@@ -215,8 +223,9 @@ impl Group {
     /// Answers a Pre-Vote. It is refused while this node leads, or hears a leader.
     pub(super) async fn pre_vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, Fatal<Types>> {
         let (own, candidate) = (self.vote().await?, request.vote.leader_id);
-        // A leader that campaigns has stepped down.
-        if candidate.node_id == own.leader_id.node_id && candidate.term > own.leader_id.term {
+        // A leader that campaigns has stepped down. Its last entry shows that the request is not from before its election.
+        let has_led = request.last_log_id.is_some_and(|last| last.leader_id == own.leader_id);
+        if candidate.node_id == own.leader_id.node_id && has_led {
             self.release(own).await?;
         }
         self.heard.await_verdict().await;

@@ -133,7 +133,9 @@ impl Group {
     pub(super) async fn transfer_leader(&self, to: NodeId) -> Result<(), ChangeError> {
         let _alone = self.transferring.lock().await;
         let status = self.status();
-        if !self.leadership.borrow().ours {
+        // `ours` shows a resignation a little later.
+        let has_resigned = self.transfer.borrow().is_some_and(|last| last.from.term == status.term);
+        if has_resigned || !self.leadership.borrow().ours {
             return Err(ChangeError::NotLeader(status.leader));
         }
         if status.leader == Some(to) {

@@ -62,9 +62,16 @@ impl Handover {
 
     async fn demand_a_leader_after(&self, term: u64) {
         let is_new = |id| self.cluster.cluster(id).status(GROUP).term > term;
-        let elected = timeout(LIMIT, self.cluster.leader_where(GROUP, is_new)).await;
-        let leader = self.cluster.cluster(elected.expect("the voters have waited for the election timeout"));
-        leader.propose(GROUP, command(2, term.try_into().unwrap(), 0)).await.unwrap();
+        let serves = async {
+            loop {
+                let leader = self.cluster.cluster(self.cluster.leader_where(GROUP, is_new).await);
+                // Two voters may have won one after the other.
+                if leader.propose(GROUP, command(2, 1, 0)).await.is_ok() {
+                    return;
+                }
+            }
+        };
+        timeout(LIMIT, serves).await.expect("the voters have waited for the election timeout");
     }
 }
 
@@ -122,6 +129,7 @@ async fn a_candidate_that_returns_follows_the_next_leader() {
     it.fail_after_votes_of(&[it.successor]).await;
     let known = |id| it.cluster.cluster(id).status(GROUP);
     let term = known(it.third).term;
+    it.cluster.net.lost_calls.write().clear();
     it.cluster.net.heal();
     eventually("the candidate has no leader", || known(it.successor).leader.is_some()).await;
     assert_eq!(known(it.successor).term, term);
