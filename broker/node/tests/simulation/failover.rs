@@ -70,7 +70,11 @@ pub(crate) fn run(world: &mut World) {
         let wait = longest_wait(world, moment, fault);
         let goal = Duration::from_millis(millis);
         assert!(wait <= goal + FAILED_ELECTION, "a client has waited {wait:?} after {fault:?} ({moment:?})");
-        misses.extend((wait > goal).then_some((moment, fault, wait)));
+        tracing::info!(?moment, ?fault, ?wait, "longest wait of a probe");
+        if wait > goal {
+            count("failovers that missed their goal");
+            misses.push((moment, fault, wait));
+        }
         count(WAITS);
     }
     assert!(misses.len() <= 1, "clients have waited too long: {misses:?}");
