@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use super::backlog::Backlog;
 use super::driver::{Driver, GroupMachine, Progress};
-use super::failover::Heard;
+use super::heard::Heard;
 use super::leadership::{Ballot, Transfer, Watcher};
 use super::log_store::LogStore;
 use super::network::client::Factory;

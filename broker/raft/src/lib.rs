@@ -22,6 +22,7 @@ mod failover;
 mod format;
 mod formation;
 mod group;
+mod heard;
 mod heartbeats;
 mod leadership;
 mod log_store;

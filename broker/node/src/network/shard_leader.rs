@@ -34,7 +34,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Between these, the pause is the time that the search has taken, divided by this.
 const PAUSE_DIVISOR: u32 = 16;
 /// Shortest time for which a successor is sought after the pings of the leader have stopped.
-const SUSPICION: Duration = Duration::from_secs(3);
+const SUCCESSOR_SEARCH: Duration = Duration::from_secs(3);
 
 impl ShardDialer for Network {
     fn dial(self: Arc<Self>, shard: ShardId, attach: ToShard) -> BoxFuture<'static, Option<Link>> {
@@ -107,9 +107,9 @@ impl Network {
             drop(self.channels.ended(leader, ordinal).await);
             // The search goes on meanwhile, since connecting to a silent node takes a second.
             let reached = async {
-                sleep(SUSPICION).await;
+                sleep(SUCCESSOR_SEARCH).await;
                 while self.channels.channel(leader, ordinal, Purpose::Watch).await.is_err() {
-                    sleep(SUSPICION).await;
+                    sleep(SUCCESSOR_SEARCH).await;
                 }
             };
             tokio::select! {
