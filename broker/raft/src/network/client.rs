@@ -20,7 +20,7 @@ use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResp
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::super::driver::{Snapshot, blocking};
@@ -157,14 +157,21 @@ impl Client {
         };
         let (stream, reply) = match answered {
             Some(answered) => answered,
-            None => HeartbeatStream::open(self.peer(Purpose::Raft).await?, request)
-                .await
-                .map_err(|status| failed(&status))?,
+            None => self.open_heartbeats(request).await?,
         };
         let result = read_appended(&reply);
         // The peer ends the stream after a refusal.
         self.heartbeats = matches!(result, Ok(Ok(_))).then_some(stream);
         result
+    }
+
+    async fn open_heartbeats(
+        &self,
+        first: proto::RaftRequest,
+    ) -> Result<(HeartbeatStream, proto::RaftReply), RpcError> {
+        // A leader that hears neither answers nor pings must not keep the others from an election.
+        let (peer, _) = try_join(self.peer(Purpose::Raft), self.peer(Purpose::Watch)).await?;
+        HeartbeatStream::open(peer, first).await.map_err(|status| failed(&status))
     }
 
     async fn call<T: DeserializeOwned>(
@@ -208,7 +215,17 @@ impl Client {
     }
 
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, RpcError> {
-        let peer = self.peer(Purpose::Snapshot).await?;
+        let peer = match self.peer(Purpose::Snapshot).await {
+            Ok(peer) => peer,
+            Err(error) => {
+                // openraft takes a new snapshot for each attempt, and applies no entry meanwhile. This one would pin its tables.
+                drop(snapshot);
+                while self.peer(Purpose::Snapshot).await.is_err() {
+                    sleep(BACKOFF).await;
+                }
+                return Err(error);
+            }
+        };
         let _transfer = Arc::clone(&self.factory.marks.transfers);
         let group = u32::from(self.factory.group.get());
         let (from, to) = (self.factory.context.node.get(), self.target.get());

@@ -52,7 +52,7 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// The times of all servers, and of the clients that need no faster ones.
+    /// The times of the clients that need no faster ones, and of a server until its client names others.
     pub const DEFAULT: Self = Self { interval: Duration::from_secs(1), timeout: Duration::from_secs(2) };
 }
 

@@ -40,14 +40,13 @@ pub(super) enum End {
 /// One end of a connection. Dropping it fails all calls.
 pub(super) struct Connection {
     pub(super) state: Shared,
-    liveness: Liveness,
     /// `None` at the client.
     handler: Option<Handler>,
 }
 
 impl Connection {
     pub(super) fn new(liveness: Liveness, handler: Option<Handler>) -> Self {
-        Self { state: Shared::new(State::new(liveness.interval).into()), liveness, handler }
+        Self { state: Shared::new(State::new(liveness).into()), handler }
     }
 
     /// Reads and writes until the connection ends.
@@ -68,9 +67,9 @@ impl Connection {
     }
 
     async fn read(&self, mut socket: ReadHalf<impl AsyncRead>) -> Result<Infallible, End> {
-        let Liveness { interval, timeout } = self.liveness;
         let (mut buffer, mut is_overdue) = (Vec::with_capacity(2 * MAX_PAYLOAD), false);
         loop {
+            let Liveness { interval, timeout } = self.state.lock().liveness();
             // A new one each time: a timer that is reset still wakes the process at its former deadline.
             let silence = sleep(if is_overdue { interval } else { timeout });
             tokio::select! {
@@ -105,7 +104,13 @@ impl Connection {
     fn on_frame(&self, id: CallId, frame: Frame<'_>) -> Result<(), Violation> {
         let state = &self.state;
         match frame {
-            Frame::Ping { millis } => state.lock().on_ping(millis),
+            Frame::Ping { millis } => {
+                let mut state = state.lock();
+                if self.handler.is_some() {
+                    state.adopt_liveness(millis, id);
+                }
+                state.on_ping(millis);
+            }
             Frame::Open { method } => {
                 call::accept(state, id, method, self.handler.as_ref().ok_or(Violation::UnexpectedOpen)?)?;
             }

@@ -28,8 +28,9 @@ pub(super) struct State {
     last_call: CallId,
     /// Sum of [`Call::unread`].
     unread: usize,
-    /// Intervals at which this end and the other one want a frame.
-    own_interval: Duration,
+    /// Times by which this end judges the other one.
+    liveness: Liveness,
+    /// Interval at which the other end wants a frame.
     peer_interval: Duration,
     has_ended: bool,
 }
@@ -59,10 +60,10 @@ impl Call {
 }
 
 impl State {
-    /// Returns the state of a new connection, which asks for pings at `own_interval`.
-    pub(super) fn new(own_interval: Duration) -> Self {
+    /// Returns the state of a new connection.
+    pub(super) fn new(liveness: Liveness) -> Self {
         let ((outbox, calls), peer_interval) = (Default::default(), Liveness::DEFAULT.interval);
-        Self { outbox, calls, last_call: 0, unread: 0, own_interval, peer_interval, has_ended: false }
+        Self { outbox, calls, last_call: 0, unread: 0, liveness, peer_interval, has_ended: false }
     }
 
     /// Returns the interval at which the other end wants a frame.
@@ -70,9 +71,22 @@ impl State {
         self.peer_interval
     }
 
+    pub(super) fn liveness(&self) -> Liveness {
+        self.liveness
+    }
+
     pub(super) fn send_ping(&mut self) {
-        let millis = u32::try_from(self.own_interval.as_millis()).unwrap_or(u32::MAX);
-        self.outbox.push(0, Frame::Ping { millis });
+        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        self.outbox.push(millis(self.liveness.timeout).into(), Frame::Ping { millis: millis(self.liveness.interval) });
+    }
+
+    /// Takes over the times of a client, in milliseconds. Pings have no answers, so only a server can notice that it receives
+    /// nothing, and it must do so as early as its client would.
+    pub(super) fn adopt_liveness(&mut self, interval: u32, timeout: u64) {
+        if timeout > 0 {
+            let [interval, timeout] = [interval.into(), timeout].map(Duration::from_millis);
+            self.liveness = Liveness { interval, timeout };
+        }
     }
 
     pub(super) fn on_ping(&mut self, millis: u32) {

@@ -1,4 +1,4 @@
-//! The bytes of a frame. A change needs a new ALPN name in `covey-peer`.
+//! The bytes of a frame. A change that an earlier version cannot read needs a new ALPN name in `covey-peer`.
 //!
 //! ```text
 //!  kind: u8 | call: u64 | value: u32 | payload      numbers are big-endian
@@ -11,6 +11,8 @@
 //!  4 Finish      0
 //!  5 Close       bytes of the payload               gRPC status code: u8 | text
 //! ```
+//!
+//! A ping has the sender's timeout in the field `call`, in milliseconds. Earlier versions write 0 there, and ignore it.
 
 use bytes::{Buf as _, BufMut as _};
 

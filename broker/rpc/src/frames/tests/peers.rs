@@ -50,6 +50,18 @@ async fn both_ends_give_a_silent_peer_up_after_their_own_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_server_that_receives_nothing_closes_after_the_time_of_its_client() {
+    // An earlier version names no timeout.
+    for (timeout, millis) in [(500, 600), (0, 3000)] {
+        let (mut peer, far) = duplex(1000);
+        let (began, server) = (Instant::now(), Server::on(far));
+        peer.write_all(&encode([(timeout, Frame::Ping { millis: 100 })])).await.unwrap();
+        assert!(matches!(within(server.task).await.unwrap(), End::Silent(_)));
+        assert_eq!(began.elapsed(), Duration::from_millis(millis));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_process_that_was_paused_does_not_take_that_for_the_silence_of_its_peer() {
     let ((near, mut peer), ended) = (duplex(1000), CancellationToken::new());
     let _client = Client::start(near, FAST, ended.clone());
