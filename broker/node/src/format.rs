@@ -184,7 +184,7 @@ fn leases(samples: &mut Samples) {
     samples.add("Grant.Refused", &grant(1035, Verdict::Refused));
     samples.add("Grant.Ended", &grant(1036, Verdict::Ended));
     samples.add("Grant.usage", &Grant { usage: usage(), ..grant(1035, Verdict::Refused) });
-    samples.add("Report", &Report { has_lease: true, reaches: vec![NODE], level: 3, cluster_level: 2 });
+    samples.add("Report", &Report { can_lead: true, reaches: vec![NODE], level: 3, cluster_level: 2 });
 }
 
 fn publication() -> Publication {

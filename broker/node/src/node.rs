@@ -7,10 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_codec::MqttStr;
 use covey_contract::config::Config;
+use covey_core::meta::Command;
 use covey_raft::{ChangeError, GroupStatus, RaftGroups};
 use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 use futures::future::BoxFuture;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
 
 use crate::lease::{Lease, Request};
@@ -30,6 +31,10 @@ const IN_SYNC_LAG: u64 = 100;
 const DEFERRED_ENDS: Duration = Duration::from_secs(6);
 /// Time for other nodes to take over leaderships when the node stops.
 const HANDOVER: Duration = Duration::from_secs(5);
+/// Time for meta to commit the end of this node's epoch when the node stops.
+const EPOCH_END: Duration = Duration::from_secs(1);
+/// Pause before that end is proposed again.
+const RETRY: Duration = Duration::from_millis(20);
 
 /// One broker of the cluster.
 pub struct Node {
@@ -307,7 +312,8 @@ impl Node {
     }
 
     /// Prepares [`stop`](Self::stop) once the clients are closed: waits for the ends of their connections and for their last changes
-    /// of subscriptions, then transfers the leaderships. Each step has a timeout, since a group may have no majority.
+    /// of subscriptions, transfers the leaderships, and ends the epoch. The node serves no client afterwards. Each step has a timeout,
+    /// since a group may have no majority.
     pub fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // `stop` would cancel these ends, and their wills would come only with the end of this node's epoch.
@@ -317,7 +323,20 @@ impl Node {
             if timeout(HANDOVER, self.transfer_leaders()).await.is_err() {
                 info!("some leaderships were not transferred in time, their groups hold elections");
             }
+            if timeout(EPOCH_END, self.end_epoch()).await.is_err() {
+                info!("the end of the epoch was not committed in time, SUBACKs wait until the lease has expired");
+            }
         })
+    }
+
+    /// Ends the epoch, first here and then in meta. Otherwise each SUBACK of a new filter would wait until the lease has expired,
+    /// just when the clients of this node subscribe elsewhere.
+    async fn end_epoch(&self) {
+        let Some(epoch) = self.lease.release().await else { return };
+        let command = Command::NodeDown { node: self.id, epoch }.encode();
+        while self.raft.propose_at_leader(GroupId::META, command.clone()).await.is_err() {
+            sleep(RETRY).await;
+        }
     }
 
     /// Waits until all tasks have ended, and stops the groups. The token of [`StartOptions`](crate::StartOptions) must

@@ -141,7 +141,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         membership.resume_formation();
         node.tasks.spawn_lasting("membership", membership.clone().run());
         node.tasks.spawn_lasting("hellos", membership.clone().repeat_hellos());
-        node.tasks.spawn_lasting("handover", membership.clone().hand_over_when_cut_off());
+        node.tasks.spawn_lasting("handover", membership.clone().hand_over_when_unfit());
         node.tasks.spawn_lasting("balance", membership.clone().balance_leaders(balance_after));
         node.tasks.spawn_ending("format level", membership.clone().learn_format_level(fatal));
         Ok((node, membership))

@@ -396,6 +396,11 @@ impl Log {
         self.handle.shared.operation.current()
     }
 
+    /// Returns whether submissions wait for the writer.
+    pub fn has_queued(&self) -> bool {
+        !self.handle.shared.state.lock().queue.is_empty()
+    }
+
     /// Returns the end of what is durable.
     pub fn position(&self) -> Position {
         self.handle.shared.ledger.lock().position()

@@ -74,6 +74,8 @@ struct Count {
     answered: Option<Duration>,
     /// Highest log index of meta that the node has reported as applied.
     applied: u64,
+    /// Whether its last renewal was refused because it is behind in meta.
+    is_behind: bool,
     /// Members that the node hears, by its last renewal.
     reaches: Vec<NodeId>,
     /// Members that may hold a lease, and that the node does not hear or is not heard by, each with the
@@ -201,12 +203,14 @@ impl Grantor {
             return Verdict::Ended;
         }
         let due = term.commit_a_second_ago(now).unwrap_or_default();
-        let behind = renewal.applied < due;
+        let count = term.count(renewal.node, renewal.epoch, now);
+        // A node whose disk hangs applies entries from memory whenever they are sent again. Each new lease would stall the SUBACKs.
+        let behind = renewal.applied < due || (count.is_behind && !self.has_synced(renewal.node, due));
         if behind {
             let (node, applied) = (renewal.node, renewal.applied);
-            debug!(%node, applied, due, "lease refused: the node is behind in applying meta");
+            debug!(%node, applied, due, "lease refused: the node is behind in applying or syncing meta");
         }
-        let count = term.count(renewal.node, renewal.epoch, now);
+        count.is_behind = behind;
         count.renew(now, self.lease);
         count.reaches.clone_from(&renewal.reaches);
         count.usage.clone_from(&renewal.usage);
@@ -217,6 +221,12 @@ impl Grantor {
             return Verdict::Refused;
         }
         Verdict::Granted { commit: 0, leased: Vec::new(), anew }
+    }
+
+    /// Returns whether another node has the entries of meta up to an index on its disk. This node always counts as having them.
+    fn has_synced(&self, node: NodeId, index: u64) -> bool {
+        let status = self.raft.status(GroupId::META);
+        status.lag.get(&node).is_none_or(|lag| lag.is_some_and(|lag| status.last >= index + lag))
     }
 
     /// Returns the nodes that may hold a lease: by a grant of this term, or by one of a former leader that may still
@@ -290,13 +300,13 @@ impl Term {
         Self { number, elected: clock::now(), nodes: BTreeMap::new(), commits: VecDeque::new(), waiting: Vec::new() }
     }
 
-    /// Returns the state of a node's epoch; a new epoch keeps only the members that the node does not hear.
-    /// Otherwise a node that is cut off would be leased at each new epoch, and SUBACKs would wait for it.
+    /// Returns the state of a node's epoch; a new epoch keeps only the reasons for a refusal.
+    /// Otherwise a node that is cut off or behind would be leased at each new epoch, and SUBACKs would wait for it.
     fn count(&mut self, node: NodeId, epoch: NodeEpoch, now: Duration) -> &mut Count {
         let count = self.nodes.entry(node).or_default();
         if count.epoch != Some(epoch) {
-            let unreached = std::mem::take(&mut count.unreached);
-            *count = Count { epoch: Some(epoch), since: now, unreached, renewed: count.renewed, ..Count::default() };
+            let Count { unreached, renewed, is_behind, .. } = std::mem::take(count);
+            *count = Count { epoch: Some(epoch), since: now, unreached, renewed, is_behind, ..Count::default() };
         }
         count
     }

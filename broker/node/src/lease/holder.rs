@@ -122,14 +122,16 @@ impl<S: HolderContext> Holder<S> {
             self.lease.state.send_modify(|state| *state = State::default());
             self.context.on_epoch_end(epoch);
             if stopped {
-                return;
+                break;
             }
             warn!(epoch = epoch.get(), "epoch over: its clients are closed");
             former = Some(epoch);
         }
+        // An earlier end of this task would count as its failure.
+        self.shutdown.cancelled().await;
     }
 
-    /// Proposes `NodeUp` until meta assigns an epoch; `None` at shutdown.
+    /// Proposes `NodeUp` until meta assigns an epoch; `None` at shutdown or when the lease is released.
     async fn take_epoch(&self, former: Option<NodeEpoch>) -> Option<NodeEpoch> {
         let (node, incarnation, mut known) = (self.identity.node(), self.identity.incarnation(), None);
         loop {
@@ -139,6 +141,7 @@ impl<S: HolderContext> Holder<S> {
             let answer = tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return None,
+                () = self.lease.released.cancelled() => return None,
                 answer = asked => answer.unwrap_or(Err(ProposeError::Unknown)),
             };
             let obstacle = match epoch_of(&answer) {
@@ -159,7 +162,7 @@ impl<S: HolderContext> Holder<S> {
         }
     }
 
-    /// Renews the lease of one epoch. Returns `true` at shutdown, `false` when the epoch is over.
+    /// Renews the lease of one epoch. Returns `true` at shutdown or when the lease is released, `false` when the epoch is over.
     async fn renew_until_over(&self, epoch: NodeEpoch) -> bool {
         let mut progress = Progress::default();
         let mut asking: Asking = FuturesUnordered::new();
@@ -169,6 +172,7 @@ impl<S: HolderContext> Holder<S> {
         loop {
             tokio::select! {
                 () = self.shutdown.cancelled() => return true,
+                () = self.lease.released.cancelled() => return true,
                 _ = tick.tick() => self.ask(epoch, &mut progress, &asking),
                 // A nudge stays pending until there is room for its renewal.
                 () = self.lease.nudge.notified(), if asking.len() < MAX_RENEWALS => self.ask(epoch, &mut progress, &asking),

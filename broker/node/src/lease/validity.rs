@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use covey_types::{NodeEpoch, NodeId};
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 
@@ -21,6 +22,8 @@ pub(crate) struct Lease {
     pub(super) state: watch::Sender<State>,
     /// Asks the holder for a renewal at once.
     pub(super) nudge: Notify,
+    /// Asks the holder to end its epoch, and to take no other.
+    pub(super) released: CancellationToken,
 }
 
 /// The present epoch and its lease.
@@ -45,7 +48,11 @@ impl State {
 
 impl Lease {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { state: watch::channel(State::default()).0, nudge: Notify::new() })
+        Arc::new(Self {
+            state: watch::channel(State::default()).0,
+            nudge: Notify::new(),
+            released: CancellationToken::new(),
+        })
     }
 
     /// Returns the epoch if its lease is valid now.
@@ -101,6 +108,19 @@ impl Lease {
             }
             changes.changed().await.map_err(|_| EpochOver)?;
         }
+    }
+
+    /// Gives the lease up for good. Returns the epoch once this node acknowledges nothing under it; `None` if there was none.
+    pub(crate) async fn release(&self) -> Option<NodeEpoch> {
+        let epoch = self.epoch();
+        self.released.cancel();
+        let epoch = epoch?;
+        self.state.subscribe().wait_for(|state| state.epoch != Some(epoch)).await.ok().map(|_| epoch)
+    }
+
+    /// Returns the nodes that may hold a lease, by the last grant.
+    pub(crate) fn leased(&self) -> Vec<NodeId> {
+        self.state.borrow().leased.clone()
     }
 
     /// Requests a renewal and returns the leased nodes that its grant names.

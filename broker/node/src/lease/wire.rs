@@ -58,7 +58,7 @@ pub(crate) enum Verdict {
         /// By the leader's count the node held no lease: it must prepare before it uses this one.
         anew: bool,
     },
-    /// No lease now: the node is behind in applying meta, it and another node do not reach each other, or its epoch is being
+    /// No lease now: the node is behind in meta, it and another node do not reach each other, or its epoch is being
     /// ended.
     Refused,
     /// The epoch is over, or the node is not a member.
@@ -68,9 +68,9 @@ pub(crate) enum Verdict {
 /// What a node says about itself when another one asks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// It holds a valid lease.
-    pub has_lease: bool,
-    /// Members that it has heard within half a lease.
+    /// It holds a valid lease, and its disk does not hang.
+    pub can_lead: bool,
+    /// Members that it can call: it has heard them within half a lease, or its connection for pings is open.
     pub reaches: Vec<NodeId>,
     /// Format level of its version.
     pub level: u32,

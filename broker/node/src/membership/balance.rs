@@ -23,13 +23,13 @@ use crate::network::Reports;
 struct Fitness(BTreeMap<NodeId, Instant>);
 
 impl Fitness {
-    /// Takes in a round of reports. A node is fit if it has a lease and hears all members that this node reaches.
+    /// Takes in a round of reports. A node is fit if it can lead and hears all members that this node reaches.
     fn note(&mut self, reports: &Reports, own: NodeId) {
         let reached = || reports.iter().filter_map(|(node, report)| Some((*node, report.as_ref()?)));
         let former = std::mem::take(&mut self.0);
         for (node, report) in reached() {
             let hears = |other: NodeId| other == node || report.reaches.contains(&other);
-            if report.has_lease && hears(own) && reached().all(|(other, _)| hears(other)) {
+            if report.can_lead && hears(own) && reached().all(|(other, _)| hears(other)) {
                 self.0.insert(node, former.get(&node).copied().unwrap_or_else(Instant::now));
             }
         }
@@ -105,8 +105,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_gets_shards_only_after_it_was_fit_in_every_round_for_a_while() {
         let [own, taker, third] = NODES;
-        let round = |has_lease, reaches: &[NodeId]| {
-            let report = Report { has_lease, reaches: reaches.to_vec(), ..Report::default() };
+        let round = |can_lead, reaches: &[NodeId]| {
+            let report = Report { can_lead, reaches: reaches.to_vec(), ..Report::default() };
             Reports::from([(taker, Some(report)), (third, Some(Report::default()))])
         };
         let (mut fitness, fit) = (Fitness::default(), round(true, &[own, third]));

@@ -148,6 +148,10 @@ impl Identity {
         self.cluster().map(|cluster| cluster.to_string()).unwrap_or_default()
     }
 
+    pub(super) fn log(&self) -> &Log {
+        &self.log
+    }
+
     /// Returns how far this node's log is durable.
     pub(super) fn log_position(&self) -> Position {
         self.log.position()

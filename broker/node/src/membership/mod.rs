@@ -16,6 +16,7 @@ mod disks;
 mod form;
 mod handover;
 mod hellos;
+mod hung_disk;
 mod identity;
 mod join;
 mod level;
@@ -29,7 +30,7 @@ use std::time::Duration;
 
 use covey_contract::proto;
 use covey_peer::Pool;
-use covey_raft::ChangeError;
+use covey_raft::{ChangeError, Purpose};
 use covey_supervise::ticks;
 use covey_types::{GroupId, NodeId, Ordinal};
 use futures::future::join_all;
@@ -61,11 +62,13 @@ pub struct Membership {
     pool: Pool,
     /// What the other nodes answer while this one asks to join.
     obstacle: Mutex<String>,
+    /// Tells whether the disk of this node hangs.
+    disk: Mutex<hung_disk::Detector>,
 }
 
 impl Membership {
     pub(crate) fn new(node: Arc<Node>, identity: Arc<Identity>, pool: Pool) -> Arc<Self> {
-        Arc::new(Self { node, identity, pool, obstacle: Mutex::default() })
+        Arc::new(Self { node, identity, pool, obstacle: Mutex::default(), disk: Mutex::default() })
     }
 
     /// Returns the identity of the node.
@@ -102,10 +105,13 @@ impl Membership {
 
     /// Returns what this node tells others about itself.
     pub(crate) fn report(&self) -> Report {
-        let reaches = self.node.router.peers.heard(self.node.config.fence.lease / 2);
+        let (heard, mut members) =
+            (self.node.router.peers.heard(self.node.config.fence.lease / 2), self.node.members_by_ordinal());
+        // On a saturated network the answers wait behind the data for seconds. That is not a cut.
+        members.retain(|ordinal, node| heard.contains(node) || self.pool.is_connected(*ordinal, Purpose::Watch));
         Report {
-            has_lease: self.node.has_lease(),
-            reaches,
+            can_lead: self.node.has_lease() && !self.disk.lock().hangs(),
+            reaches: members.into_values().collect(),
             level: FormatLevel::OWN,
             cluster_level: self.node.format_level.get(),
         }

@@ -105,17 +105,25 @@ impl Network {
 
     /// Asks the meta leader, on this node or another one, for a lease. Returns `None` if there is no answer.
     pub(crate) async fn renew(&self, renewal: Renewal) -> Option<Grant> {
-        let leader = self.raft.leadership(GroupId::META).borrow().leader?;
+        let leadership = self.raft.leadership(GroupId::META);
+        let known = *leadership.borrow();
+        let leader = known.leader?;
         if leader == self.node {
             return self.ask_grantor(|answer| Request::Renew(renewal, answer)).await;
         }
-        let answer = self.peer(leader).await?.renew(frame::encode(&renewal)).await.ok()?;
-        frame::decode(&answer).ok()
+        let asked = async { self.peer(leader).await?.renew(frame::encode(&renewal)).await.ok() };
+        // While renewals are unanswered, the holder would not ask the next leader before its next tick.
+        frame::decode(&unless_replaced(leadership, leader, known, asked).await??).ok()
     }
 
     /// Asks all other members for their reports. A member that does not answer within `timeout` has `None`.
     pub(crate) async fn reports(&self, timeout: Duration) -> Reports {
         let others: Vec<NodeId> = self.meta.roster(&self.raft).nodes().filter(|node| *node != self.node).collect();
+        self.reports_of(others, timeout).await
+    }
+
+    /// Asks only these members.
+    pub(crate) async fn reports_of(&self, others: Vec<NodeId>, timeout: Duration) -> Reports {
         let ask = |node| async move { (node, tokio::time::timeout(timeout, self.report(node)).await.ok().flatten()) };
         join_all(others.into_iter().map(ask)).await.into_iter().collect()
     }

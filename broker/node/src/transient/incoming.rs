@@ -39,6 +39,8 @@ struct Streams {
     accepted: u64,
     /// Number of the newest stream that has brought a QoS 0 message.
     delivering: u64,
+    /// Time of the last frame after a hello; `None` before the first.
+    heard: Option<Instant>,
 }
 
 /// State of the accepted streams within one epoch of this node.
@@ -92,6 +94,12 @@ impl Incoming {
         self.known.send_modify(HashMap::clear);
     }
 
+    /// Returns whether a node has sent a frame on one of its streams within the time.
+    pub(crate) fn is_called_by(&self, node: NodeId, within: Duration) -> bool {
+        let streams = self.streams.lock().get(&node).cloned();
+        streams.and_then(|streams| streams.lock().heard).is_some_and(|heard| heard.elapsed() < within)
+    }
+
     /// Waits until all these nodes know the filters up to the change.
     pub(crate) async fn known_by(&self, nodes: &[NodeId], change: u64) {
         let knows = |known: &HashMap<NodeId, u64>| nodes.iter().all(|node| known.get(node) >= Some(&change));
@@ -142,7 +150,9 @@ impl Incoming {
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
         let (mut answered, mut intake) = (Instant::now(), Intake::handling(MESSAGES_PER_TURN));
         while let Some(frame) = intake.next(&mut frames).await {
-            match frame::receive(frame)? {
+            let frame = frame::receive(frame)?;
+            streams.lock().heard = Some(Instant::now());
+            match frame {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
                     let number = numbered.number;

@@ -22,7 +22,7 @@ use crate::machine::Machine;
 use crate::scheduler::{TICK, now};
 use crate::{ballast, subscription_limit, timers};
 
-/// Interval at which the lease is read after a [`FromNode::Goodbye`]. An epoch ends only after seconds without a lease.
+/// Interval at which the lease is read after a [`FromNode::Goodbye`]. The next epoch begins only after seconds without a lease.
 const LEASE_LOOK: Duration = Duration::from_millis(500);
 
 /// A packet of a client.

@@ -1,35 +1,29 @@
 //! Bounds the time for which clients wait when one node fails, also while leaders or voters change.
 //!
-//! Every other node has a probe: a publisher, and a durable session in each shard that receives its messages.
+//! [`Probes`] publish on all other nodes.
 
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use covey_codec::QoS;
-use covey_mqtt::session::{Connected, Ended, Event, Session as _, Sessions as _};
-use covey_node::{Node, NodeSession};
-use covey_types::{NodeId, ShardId};
+use covey_types::NodeId;
 use futures::future::join_all;
 use rand::seq::IndexedRandom as _;
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, Role, message};
-use crate::connection::subscription;
 use crate::faults::{Fault, inject, rush};
-use crate::history::{count, next_number};
+use crate::history::count;
+use crate::probes::{Probes, Request};
 use crate::scheduler::now;
-use crate::world::{SHARDS, World};
+use crate::world::World;
 
 /// Name of the count of failures at which the wait of clients was judged.
 pub(crate) const WAITS: &str = "failovers with probes";
 /// Faults of a node, each with the milliseconds for which it may hold up the others (docs/performance.md#goals).
-pub(crate) const FAILURES: [(Fault, u64); 6] = [
+pub(crate) const FAILURES: [(Fault, u64); 7] = [
     (Fault::OrderlyStop, 500),
     (Fault::Kill, 500),
     (Fault::PowerCut, 1000),
     (Fault::Pause, 1000),
     (Fault::Isolation, 1000),
+    (Fault::CutInbound, 1000),
     (Fault::CutOutbound, 1000),
 ];
 /// Time by which one failure of a seed may miss its goal. An election can fail by chance, and the next one then waits for
@@ -39,8 +33,6 @@ const FAILED_ELECTION: Duration = Duration::from_millis(1240);
 const FAULT: Duration = Duration::from_millis(2500);
 /// Time for which the probes publish. It includes the return of the node.
 const PROBING: Duration = Duration::from_millis(3500);
-/// Pause between two messages of a probe.
-const PAUSE: Duration = Duration::from_millis(150);
 
 /// State of the cluster when the node fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,36 +79,32 @@ fn longest_wait(world: &mut World, moment: Moment, fault: Fault) -> Duration {
     let victim = rand::random_range(0..nodes);
     let other = (victim + rand::random_range(1..nodes)) % nodes;
     let [victim_id, other_id] = [victim, other].map(|ordinal| world.machines[ordinal].node().unwrap().id());
-    let probes: Vec<_> = (0..nodes).filter(|node| *node != victim).map(|node| Probe::spawn(world, node)).collect();
-    world.run_until("the probes are ready", |_| probes.iter().all(|probe| probe.ready.get().is_some()));
+    let probes = Probes::new(world, (0..nodes).filter(|node| *node != victim), Request::Publish, PROBING);
     match moment {
-        Moment::Steady | Moment::Giving => hand_over(world, victim_id),
-        Moment::Taking | Moment::Chosen => hand_over(world, other_id),
+        Moment::Steady | Moment::Giving => begin_transfers(world, victim_id),
+        Moment::Taking | Moment::Chosen => begin_transfers(world, other_id),
         Moment::Shrinking => resize(world, 3),
         Moment::Growing => resize(world, 5),
     }
     world.run_for(Duration::from_millis(rand::random_range(100..1500)));
     rush(world);
     match moment {
-        Moment::Taking => hand_over(world, victim_id),
-        Moment::Giving => hand_over(world, other_id),
+        Moment::Taking => begin_transfers(world, victim_id),
+        Moment::Giving => begin_transfers(world, other_id),
         _ => {}
     }
     world.run_for(Duration::from_millis(rand::random_range(0..50)));
     inject(world, fault, (victim, other), now() + FAULT);
-    for probe in &probes {
-        probe.start.cancel();
-    }
+    probes.start();
     if moment == Moment::Chosen {
         world.run_for(Duration::from_millis(rand::random_range(0..600)));
-        hand_over(world, victim_id);
+        begin_transfers(world, victim_id);
     }
-    world.run_until("the probes have ended", |_| probes.iter().all(|probe| probe.longest.get().is_some()));
-    probes.iter().filter_map(|probe| probe.longest.get().copied()).max().unwrap()
+    probes.longest_wait(world, Duration::ZERO)
 }
 
 /// Begins to transfer all groups in which a node votes to that node.
-fn hand_over(world: &World, to: NodeId) {
+pub(crate) fn begin_transfers(world: &World, to: NodeId) {
     for machine in &world.machines {
         machine.spawn(|(node, _)| async move {
             let transfers: Vec<_> = node.groups_led().map(|group| node.transfer_leader(group, to)).collect();
@@ -130,53 +118,4 @@ fn resize(world: &mut World, size: u32) {
         world.machines[0].spawn(|(_, membership)| async move { drop(membership.resize(size).await) });
         world.nodes().any(|node| node.cluster_size() == Some(size))
     });
-}
-
-#[derive(Default)]
-struct Probe {
-    /// Set when the sessions have subscribed.
-    ready: OnceLock<()>,
-    /// Cancelled at the fault.
-    start: CancellationToken,
-    /// Longest time from a PUBLISH until its PUBACK and all its deliveries. Set at the end.
-    longest: OnceLock<Duration>,
-}
-
-impl Probe {
-    fn spawn(world: &World, ordinal: usize) -> Arc<Self> {
-        let probe = Arc::new(Self::default());
-        world.machines[ordinal].spawn(|(node, _)| probe.clone().run(node));
-        probe
-    }
-
-    async fn run(self: Arc<Self>, node: Arc<Node>) {
-        let topic = format!("probe-{}", next_number());
-        let mut sessions = join_all(ShardId::all(SHARDS).map(|shard| subscribe(&node, shard, &topic))).await;
-        self.ready.set(()).unwrap();
-        self.start.cancelled().await;
-        let (end, mut longest) = (now() + PROBING, Duration::ZERO);
-        while now() < end {
-            let sent = now();
-            sessions[0].session.publish(message(0, &topic, QoS::AtLeastOnce, false), None).await;
-            for Connected { session, events, .. } in &mut sessions {
-                let Some(Event::Deliver(delivery)) = events.recv().await else { panic!("a probe was closed") };
-                session.acknowledge(delivery.packet_id.unwrap());
-            }
-            longest = longest.max(now().saturating_sub(sent));
-            sleep(PAUSE).await;
-        }
-        for connected in sessions {
-            connected.session.end(Ended { drop_will: true, expiry: Some(Duration::ZERO) });
-        }
-        self.longest.set(longest).unwrap();
-    }
-}
-
-/// Returns a new durable session of this shard.
-async fn subscribe(node: &Node, shard: ShardId, topic: &str) -> Connected<NodeSession> {
-    let new = || Client::new(usize::MAX - usize::try_from(next_number()).unwrap(), Role::Leaver, QoS::AtLeastOnce);
-    let client = std::iter::repeat_with(new).find(|client| client.shard() == shard).unwrap();
-    let connected = node.sessions().connect(client.request(Duration::from_secs(1), None)).await.unwrap();
-    connected.session.subscribe(vec![subscription(topic, QoS::AtLeastOnce)]).await;
-    connected
 }

@@ -42,6 +42,12 @@ pub(crate) enum Fault {
     CutPair,
     /// The same in one direction.
     CutOneWay,
+    /// A firewall blocks the connections that others open to a node. Its own ones work.
+    BlockIngress,
+    /// It blocks those that the node opens.
+    BlockEgress,
+    /// It blocks those that one other node opens to it.
+    BlockOneCaller,
     SlowLinks,
     BrokenConnections,
     StalledConnections,
@@ -57,6 +63,8 @@ pub(crate) enum Fault {
     /// The process is killed or loses power inside one of its next writes of real files, and starts again at once.
     InterruptedWrite,
     SlowDisk,
+    /// The disk completes no read and no write.
+    HungDisk,
     FailingDisk,
     LostDisk,
     /// The log is refused at the next start, and the disk is lost.
@@ -205,6 +213,9 @@ pub(crate) fn inject(world: &mut World, fault: Fault, (node, other): Link, until
         count(PARTITIONS);
         links.iter().filter(|link| is_cut(**link)).for_each(|link| world.network.cut(*link, until));
     };
+    let block = |is_blocked: &dyn Fn(Link) -> bool| {
+        links.iter().filter(|call| is_blocked(**call)).for_each(|call| world.network.block(*call, until));
+    };
     if matches!(fault, Fault::Isolation | Fault::CutInbound) {
         record(Event::CutOff { node, from: now(), until });
     }
@@ -214,6 +225,9 @@ pub(crate) fn inject(world: &mut World, fault: Fault, (node, other): Link, until
         Fault::CutOutbound => cut(&|(from, _)| from == node),
         Fault::CutPair => cut(&|(from, to)| from == other || to == other),
         Fault::CutOneWay => cut(&|(_, to)| to == other),
+        Fault::BlockIngress => block(&|(_, to)| to == node),
+        Fault::BlockEgress => block(&|(from, _)| from == node),
+        Fault::BlockOneCaller => block(&|(from, _)| from == other),
         Fault::SlowLinks => links.iter().for_each(|link| world.network.slow_down(*link, until)),
         Fault::BrokenConnections => world.network.break_streams(node, 0.5),
         Fault::Pause => world.machines[node].pause(until),
@@ -231,6 +245,7 @@ pub(crate) fn inject(world: &mut World, fault: Fault, (node, other): Link, until
         // A checkpoint has seven fsyncs.
         Fault::InterruptedWrite => world.machines[node].fsyncs_left = Some(rand::random_range(0..14)),
         Fault::SlowDisk => world.machines[node].slow_until = until,
+        Fault::HungDisk => world.machines[node].stalled_until = until,
         Fault::FailingDisk => world.machines[node].fail_disk(),
         Fault::StalledConnections => world.network.stall_streams(node, until),
         Fault::LostDisk => world.machines[node].lose_disk(),

@@ -68,7 +68,7 @@ pub(crate) struct Machine {
     write_time: Duration,
     /// Time until which a write takes a long time.
     pub(crate) slow_until: Duration,
-    /// Time until which the log writes nothing.
+    /// Time until which the disk completes no read and no write.
     pub(crate) stalled_until: Duration,
     /// Number of fsyncs of blocking work after which the machine crashes, at the next one; `None` if it does not.
     pub(crate) fsyncs_left: Option<u32>,
@@ -193,7 +193,7 @@ impl Machine {
             assert!(self.is_failing, "the log of node {} failed on a sound disk", self.ordinal);
             return self.crash(Unsynced::Lost);
         }
-        if once_in(write_time.max(Duration::from_millis(40))) {
+        if now() >= self.stalled_until && once_in(write_time.max(Duration::from_millis(40))) {
             if files::limit_fsyncs(&mut self.fsyncs_left, || process.scheduler.run_blocking_work()) {
                 self.fsyncs_left = None;
                 let outcomes = [Unsynced::Kept, Unsynced::Lost, Unsynced::Prefix(rand::random_range(1..100))];

@@ -30,12 +30,14 @@ mod machine;
 mod network;
 mod operator;
 mod plan;
+mod probes;
 mod quiescence;
 mod recovery;
 mod resubscribe;
 mod retained_limit;
 mod scheduler;
 mod schedules;
+mod stalls;
 mod subscription_limit;
 mod timers;
 mod world;
@@ -77,6 +79,7 @@ const EXPECTED: &[&str] = &[
     schedules::RESENT_CLAIMS,
     schedules::OVERTAKEN_WRITES,
     failover::WAITS,
+    stalls::STALLS,
     quiescence::FAILOVERS,
     resubscribe::ROUNDS,
     ballast::GRANTED,

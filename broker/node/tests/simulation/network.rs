@@ -41,6 +41,8 @@ struct State {
     due: BTreeMap<Duration, Vec<u64>>,
     /// Time until which a link carries nothing.
     cut: BTreeMap<Link, Duration>,
+    /// Time until which the connections that the first node opens to the second carry nothing, in both directions.
+    blocked: BTreeMap<Link, Duration>,
     /// Time until which a link is slow.
     slow: BTreeMap<Link, Duration>,
 }
@@ -48,6 +50,8 @@ struct State {
 /// One direction of a connection.
 struct Pipe {
     link: Link,
+    /// The client and the server of the connection.
+    call: Link,
     stalled_until: Duration,
     /// Writes on their way, each with its earliest arrival. `None` is the end of the stream.
     writes: VecDeque<(Duration, Option<Bytes>)>,
@@ -70,10 +74,10 @@ impl Network {
     pub(crate) async fn connect(self, from: usize, to: usize) -> Result<(Socket, Protocol), ConnectError> {
         let links = [(from, to), (to, from)];
         tokio::time::sleep(TICK).await;
-        while links.iter().any(|link| self.0.lock().cut.get(link) > Some(&now())) {
+        while links.iter().any(|link| self.0.lock().held_until(*link, (from, to)).is_some()) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        let [there, back] = links.map(|link| self.0.lock().open(link));
+        let [there, back] = links.map(|link| self.0.lock().open(link, (from, to)));
         let socket = |pipe, arrived| Socket { network: self.clone(), pipe, arrived, unread: Bytes::new() };
         let (near, far) = (socket(there.0, back.1), socket(back.0, there.1));
         let address = SocketAddr::from(([127, 0, 1, from.try_into().unwrap()], 0));
@@ -94,6 +98,11 @@ impl Network {
     /// Holds up the bytes of a link, at least until then.
     pub(crate) fn cut(&self, link: Link, until: Duration) {
         self.0.lock().cut.entry(link).and_modify(|end| *end = until.max(*end)).or_insert(until);
+    }
+
+    /// Holds up the connections from one node to another, at least until then, as a stateful firewall does.
+    pub(crate) fn block(&self, call: Link, until: Duration) {
+        self.0.lock().blocked.entry(call).and_modify(|end| *end = until.max(*end)).or_insert(until);
     }
 
     /// Delays each write on a link by up to 300 ms, so that connections overtake each other.
@@ -147,9 +156,15 @@ impl Network {
 }
 
 impl State {
-    fn open(&mut self, link: Link) -> (u64, mpsc::UnboundedReceiver<Bytes>) {
+    /// Returns the time until which one direction of a connection carries nothing; `None` if it carries bytes now.
+    fn held_until(&self, link: Link, call: Link) -> Option<Duration> {
+        self.cut.get(&link).max(self.blocked.get(&call)).copied().filter(|until| *until > now())
+    }
+
+    fn open(&mut self, link: Link, call: Link) -> (u64, mpsc::UnboundedReceiver<Bytes>) {
         let (arrived, receiver) = mpsc::unbounded_channel();
-        self.pipes.insert(self.opened, Pipe { link, stalled_until: Duration::ZERO, writes: VecDeque::new(), arrived });
+        self.pipes
+            .insert(self.opened, Pipe { link, call, stalled_until: Duration::ZERO, writes: VecDeque::new(), arrived });
         self.opened += 1;
         (self.opened - 1, receiver)
     }
@@ -165,10 +180,10 @@ impl State {
     }
 
     fn deliver(&mut self, number: u64) {
-        let Some(pipe) = self.pipes.get_mut(&number) else { return };
-        if let Some(until) = self.cut.get(&pipe.link).filter(|until| **until > now()) {
-            return self.due.entry(*until).or_default().push(number);
+        if let Some(until) = self.pipes.get(&number).and_then(|pipe| self.held_until(pipe.link, pipe.call)) {
+            return self.due.entry(until).or_default().push(number);
         }
+        let Some(pipe) = self.pipes.get_mut(&number) else { return };
         while let Some((_, write)) = pipe.writes.pop_front_if(|(arrival, _)| *arrival <= now()) {
             let Some(bytes) = write else { return drop(self.pipes.remove(&number)) };
             history::trace(&bytes);

@@ -12,15 +12,18 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use crate::client::Pace;
 use crate::faults::Fault;
 use crate::world::World;
-use crate::{failover, formation, quiescence, resubscribe, schedules};
+use crate::{failover, formation, quiescence, resubscribe, schedules, stalls};
 
 /// Faults that can come any number of times, in a cluster of any size.
-pub(crate) const KINDS: [Fault; 16] = [
+pub(crate) const KINDS: [Fault; 20] = [
     Fault::Isolation,
     Fault::CutInbound,
     Fault::CutOutbound,
     Fault::CutPair,
     Fault::CutOneWay,
+    Fault::BlockIngress,
+    Fault::BlockEgress,
+    Fault::BlockOneCaller,
     Fault::SlowLinks,
     Fault::BrokenConnections,
     Fault::StalledConnections,
@@ -31,6 +34,7 @@ pub(crate) const KINDS: [Fault; 16] = [
     Fault::Blackout,
     Fault::InterruptedWrite,
     Fault::SlowDisk,
+    Fault::HungDisk,
     Fault::FailingDisk,
 ];
 
@@ -183,7 +187,8 @@ fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {
             failover::run(world);
         },
         6 => schedules::unbalance_the_leaders,
-        // The second kind has five nodes.
+        // Seeds with the remainder 23 have five nodes.
+        11 | 23 if seed % 80 < 40 && subject != Some(Subject::SubscriptionLimit) => stalls::run,
         7 | 23 => quiescence::run,
         12 if subject != Some(Subject::RetainedLimit) => resubscribe::run,
         14 | 34 if subject.is_none() => schedules::overtake_a_retained_write,

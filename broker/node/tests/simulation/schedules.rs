@@ -67,7 +67,7 @@ pub(crate) fn refuse_an_entry(world: &mut World) {
 }
 
 /// Runs until a node leads a group, of which it must be a voter.
-fn hand_over(world: &mut World, group: GroupId, ordinal: usize) {
+pub(crate) fn hand_over(world: &mut World, group: GroupId, ordinal: usize) {
     let to = world.machines[ordinal].node().unwrap().id();
     world.run_until("the leadership has moved", |world| {
         for machine in &world.machines {

@@ -42,7 +42,7 @@ impl Pass<'_> {
             Step::Done | Step::Wait { .. } | Step::RemovePod { .. } | Step::Stopping { .. } => Ok(()),
         };
         if let Err(error) = told {
-            // Expected for some seconds: a member leaves only when its epoch has ended.
+            // Expected for some seconds after a kill: a member leaves only when its epoch has ended.
             tracing::debug!(cluster = %self.basics.name, ?step, %error, "the brokers did not take the step; trying again");
         }
         let pods = if let Step::RemovePod { replicas, .. } = &step { *replicas } else { applied };

@@ -1,0 +1,122 @@
+//! Clients that repeat one request and measure how long they wait.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use covey_codec::QoS;
+use covey_mqtt::session::{Connected, Ended, Event, Session as _, Sessions as _};
+use covey_node::{Node, NodeSession};
+use covey_types::ShardId;
+use futures::future::join_all;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::client::{Client, Role, message};
+use crate::connection::subscription;
+use crate::history::next_number;
+use crate::scheduler::now;
+use crate::world::{SHARDS, World};
+
+/// Pause between two requests of a probe.
+const PAUSE: Duration = Duration::from_millis(150);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Request {
+    /// A message to a durable session in each shard, until its PUBACK and all its deliveries.
+    Publish,
+    /// A SUBSCRIBE of a new filter, until its SUBACK.
+    Subscribe,
+}
+
+/// One probe on each of some nodes.
+pub(crate) struct Probes(Vec<Arc<Probe>>);
+
+impl Probes {
+    /// Runs until the probes are connected to the nodes with these ordinals. Once started, they begin requests for `time`.
+    pub(crate) fn new(
+        world: &mut World,
+        ordinals: impl Iterator<Item = usize>,
+        request: Request,
+        time: Duration,
+    ) -> Self {
+        let spawn = |ordinal: usize| {
+            let probe = Arc::new(Probe::default());
+            world.machines[ordinal].spawn(|(node, _)| probe.clone().run(node, request, time));
+            probe
+        };
+        let probes: Vec<_> = ordinals.map(spawn).collect();
+        world.run_until("the probes are ready", |_| probes.iter().all(|probe| probe.ready.get().is_some()));
+        Self(probes)
+    }
+
+    pub(crate) fn start(&self) {
+        self.0.iter().for_each(|probe| probe.start.cancel());
+    }
+
+    /// Runs until the probes have ended. Returns the longest wait among the requests that were answered later than `after` the start.
+    pub(crate) fn longest_wait(&self, world: &mut World, after: Duration) -> Duration {
+        world.run_until("the probes have ended", |_| self.0.iter().all(|probe| probe.waits.get().is_some()));
+        let waits = self.0.iter().flat_map(|probe| probe.waits.get().unwrap());
+        waits.filter(|wait| wait.end > after).map(|wait| wait.end.saturating_sub(wait.start)).max().unwrap()
+    }
+}
+
+#[derive(Default)]
+struct Probe {
+    /// Set when the sessions have subscribed.
+    ready: OnceLock<()>,
+    start: CancellationToken,
+    /// Times of each request and its answer, since the start. Set at the end.
+    waits: OnceLock<Vec<Range<Duration>>>,
+}
+
+impl Probe {
+    async fn run(self: Arc<Self>, node: Arc<Node>, request: Request, time: Duration) {
+        let topic = new_topic();
+        let mut sessions = join_all(ShardId::all(SHARDS).map(|shard| connect(&node, shard, &topic))).await;
+        self.ready.set(()).unwrap();
+        self.start.cancelled().await;
+        let (start, mut waits) = (now(), Vec::new());
+        let elapsed = || now().saturating_sub(start);
+        while elapsed() < time {
+            let sent = elapsed();
+            match request {
+                Request::Publish => publish(&mut sessions, &topic).await,
+                Request::Subscribe => subscribe(&sessions[0].session, &new_topic()).await,
+            }
+            waits.push(sent..elapsed());
+            sleep(PAUSE).await;
+        }
+        for connected in sessions {
+            connected.session.end(Ended { drop_will: true, expiry: Some(Duration::ZERO) });
+        }
+        self.waits.set(waits).unwrap();
+    }
+}
+
+fn new_topic() -> String {
+    format!("probe-{}", next_number())
+}
+
+/// Returns a new durable session of this shard, which subscribes to the topic.
+async fn connect(node: &Node, shard: ShardId, topic: &str) -> Connected<NodeSession> {
+    let new = || Client::new(usize::MAX - usize::try_from(next_number()).unwrap(), Role::Leaver, QoS::AtLeastOnce);
+    let client = std::iter::repeat_with(new).find(|client| client.shard() == shard).unwrap();
+    let connected = node.sessions().connect(client.request(Duration::from_secs(1), None)).await.unwrap();
+    subscribe(&connected.session, topic).await;
+    connected
+}
+
+async fn subscribe(session: &NodeSession, topic: &str) {
+    let reasons = session.subscribe(vec![subscription(topic, QoS::AtLeastOnce)]).await;
+    assert!(!reasons[0].is_error(), "a probe was refused: {reasons:?}");
+}
+
+async fn publish(sessions: &mut [Connected<NodeSession>], topic: &str) {
+    sessions[0].session.publish(message(0, topic, QoS::AtLeastOnce, false), None).await;
+    for Connected { session, events, .. } in sessions {
+        let Some(Event::Deliver(delivery)) = events.recv().await else { panic!("a probe was closed") };
+        session.acknowledge(delivery.packet_id.unwrap());
+    }
+}

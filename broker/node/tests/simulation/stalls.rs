@@ -1,0 +1,117 @@
+//! Bounds the time for which a node that has not failed outright holds up the clients of others (docs/adr/0070-partial-failures.md).
+
+use std::time::Duration;
+
+use covey_types::GroupId;
+use rand::seq::IteratorRandom as _;
+
+use crate::failover::begin_transfers;
+use crate::faults::{Fault, inject, rush};
+use crate::history::{count, counted};
+use crate::probes::{Probes, Request};
+use crate::scheduler::now;
+use crate::schedules::{await_spread_leaders, hand_over};
+use crate::world::{ELECTIONS, World};
+
+/// Name of the count of these schedules.
+pub(crate) const STALLS: &str = "stalls with probes";
+/// A request that waits for no lease takes less than this.
+const PROMPT: Duration = Duration::from_secs(1);
+/// Time in which a node notices that it cannot serve all others, and hands its groups over.
+const HANDOVER: Duration = Duration::from_secs(4);
+
+pub(crate) fn run(world: &mut World) {
+    hang_all_disks(world);
+    stop_in_order(world);
+    for fault in [Fault::CutPair, Fault::BlockOneCaller, Fault::BlockIngress, Fault::HungDisk] {
+        hinder_a_leader(world, fault);
+    }
+    hang_a_follower_of_meta(world);
+    if world.machines.len() == 3 {
+        hang_one_of_two_disks(world);
+    }
+    count(STALLS);
+}
+
+/// No node can lead better than another, so none tries to.
+fn hang_all_disks(world: &mut World) {
+    await_spread_leaders(world);
+    let (before, until) = (counted(ELECTIONS), now() + HANDOVER);
+    world.machines.iter_mut().for_each(|machine| machine.stalled_until = until);
+    rush(world);
+    world.run_for(HANDOVER + PROMPT);
+    assert_eq!(counted(ELECTIONS), before, "a leader has changed while all disks hung");
+}
+
+/// No SUBACK waits for the lease of a node that stops in order and returns.
+fn stop_in_order(world: &mut World) {
+    world.calm_down();
+    let victim = rand::random_range(0..world.machines.len());
+    let probes = Probes::new(world, others(world, victim), Request::Subscribe, Duration::from_secs(6));
+    rush(world);
+    inject(world, Fault::OrderlyStop, (victim, victim), now() + Duration::from_millis(rand::random_range(2000..4000)));
+    probes.start();
+    let wait = probes.longest_wait(world, Duration::ZERO);
+    assert!(wait <= PROMPT, "a SUBACK has waited {wait:?} for a node that has stopped");
+}
+
+/// A leader that a majority still follows hands its shards over, before any other node loses its lease.
+fn hinder_a_leader(world: &mut World, fault: Fault) {
+    let victim = choose_a_leader(world);
+    let other = others(world, victim).filter(|node| *node != 0).choose(&mut rand::rng()).unwrap();
+    if matches!(fault, Fault::CutPair | Fault::BlockOneCaller) {
+        // Otherwise the other node could not renew its lease.
+        hand_over(world, GroupId::META, 0);
+    }
+    let probes = Probes::new(world, others(world, victim), Request::Publish, HANDOVER + PROMPT);
+    rush(world);
+    let until = now() + Duration::from_secs(10);
+    inject(world, fault, (victim, other), until);
+    probes.start();
+    let wait = probes.longest_wait(world, Duration::ZERO);
+    assert!(wait <= HANDOVER, "a publish has waited {wait:?} after {fault:?}");
+    assert_eq!(led_besides_meta(world, victim), 0, "the node still leads after {fault:?}");
+    world.run_for((until + PROMPT).saturating_sub(now()));
+}
+
+/// It holds up the SUBACKs only until it has lost its lease, and gets no other one, not even in its next epoch.
+fn hang_a_follower_of_meta(world: &mut World) {
+    let (victim, length) = (choose_a_leader(world), Duration::from_secs(20));
+    hand_over(world, GroupId::META, 0);
+    let probes = Probes::new(world, others(world, victim), Request::Subscribe, length);
+    rush(world);
+    inject(world, Fault::HungDisk, (victim, victim), now() + length);
+    probes.start();
+    let wait = probes.longest_wait(world, Duration::from_secs(9));
+    assert!(wait <= PROMPT, "a SUBACK has waited {wait:?} for a disk that has been hanging for long");
+}
+
+/// With one node down, the leader keeps its groups: a successor would need its vote.
+fn hang_one_of_two_disks(world: &mut World) {
+    let victim = choose_a_leader(world);
+    inject(world, Fault::OrderlyStop, (0, 0), now() + 2 * HANDOVER);
+    world.run_for(2 * PROMPT);
+    let led = led_besides_meta(world, victim);
+    inject(world, Fault::HungDisk, (victim, victim), now() + HANDOVER);
+    rush(world);
+    world.run_for(3 * PROMPT);
+    assert_eq!(led_besides_meta(world, victim), led, "a leader has resigned although no other can be elected");
+    world.calm_down();
+}
+
+/// Returns a node other than the first, after giving it all groups in which it votes.
+fn choose_a_leader(world: &mut World) -> usize {
+    world.calm_down();
+    let ordinal = rand::random_range(1..world.machines.len());
+    begin_transfers(world, world.machines[ordinal].node().unwrap().id());
+    world.run_for(PROMPT);
+    ordinal
+}
+
+fn led_besides_meta(world: &World, ordinal: usize) -> usize {
+    world.machines[ordinal].node().unwrap().groups_led().filter(|group| *group != GroupId::META).count()
+}
+
+fn others(world: &World, ordinal: usize) -> impl Iterator<Item = usize> + use<> {
+    (0..world.machines.len()).filter(move |other| *other != ordinal)
+}
