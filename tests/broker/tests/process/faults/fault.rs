@@ -92,7 +92,7 @@ impl Fault {
     }
 }
 
-fn others(broker: usize) -> [usize; 2] {
+pub(super) fn others(broker: usize) -> [usize; 2] {
     [(broker + 1) % 3, (broker + 2) % 3]
 }
 

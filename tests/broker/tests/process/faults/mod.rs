@@ -10,6 +10,7 @@ mod ledger;
 mod load;
 mod names;
 mod soak;
+mod stalls;
 mod versions;
 
 use std::time::Duration;
