@@ -38,7 +38,7 @@ async fn leader_and_client(cluster: &Cluster, group: &str) -> Result<(usize, Cli
     Ok((leader, client))
 }
 
-/// Leaves enough offline sessions for every shard, which subscribe to `jobs`.
+/// Creates offline sessions that subscribe to `jobs`. Their client ids spread them over the shards.
 async fn subscribe_in_all_shards(cluster: &Cluster) -> Result<()> {
     for number in 0..32 {
         let options = durable(&format!("sleeper-{number}"));
