@@ -20,19 +20,45 @@ const (
 )
 
 // outage does `fault` to the node that leads the most groups, while durable messages go through the others. There are
-// enough sessions for every shard.
+// enough sessions for every shard. A transient session on that node subscribes to all of the messages.
 func outage(b *running, duration time.Duration, fault func(pid int) error) (outcome, error) {
 	led, err := b.leaderships()
 	if err != nil {
 		return outcome{}, err
 	}
 	victim := slices.Index(led, slices.Max(led))
+	watcher, err := transientSubscriber(b.addresses[victim], b.who)
+	if err != nil {
+		return outcome{}, err
+	}
+	defer watcher.conn.Close()
 	others := *b
 	others.addresses = slices.Delete(slices.Clone(b.addresses), victim, victim+1)
 	l := load{name: "outage", qos: 1, lanes: 32, subscribers: 1, window: 16, rate: 1000, patience: pause}
 	var failure error
 	result, err := l.runBeside(&others, duration, func() { failure = fault(b.pids[victim]) })
+	// A publisher without its acknowledgements stops sending, which the latency of the deliveries does not show.
+	result.Max = max(result.Max, result.MaxAck)
 	return result, errors.Join(err, failure)
+}
+
+// transientSubscriber returns a client that takes all messages of the loads at QoS 1, until its connection ends.
+func transientSubscriber(address string, who account) (*client, error) {
+	c, err := dial(address, "127.0.0.1", "watcher", true, who)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.subscribe("bench/#", 1); err != nil {
+		return nil, errors.Join(err, c.conn.Close())
+	}
+	go func() {
+		for {
+			if _, err := c.receive(); err != nil {
+				return
+			}
+		}
+	}()
+	return c, nil
 }
 
 // leaderships returns the number of groups that each node leads, once the metrics show a leader for all.

@@ -46,6 +46,7 @@ func (l load) turn(message int) (topic, number int) {
 type outcome struct {
 	Rate          float64       // deliveries a second
 	P50, P99, Max time.Duration // from before the PUBLISH is written until a subscriber has read it
+	MaxAck        time.Duration // longest wait for an acknowledgement; only in a case with a rate
 	Published     int
 	Delivered     int
 	Lost          int // acknowledged, or sent at QoS 0, and not delivered; summed over the subscribers
@@ -67,6 +68,8 @@ type lane struct {
 	slots     chan uint16    // free slots
 	left      []atomic.Int32 // per slot: number of deliveries and acknowledgements that are outstanding
 	sequence  []atomic.Int64 // per slot: number of its message
+	sentAt    []atomic.Int64 // per slot: time of its message, in nanoseconds
+	maxAck    time.Duration  // written by readAcks only
 	acked     []bool         // by number; written by readAcks only
 	sent      int
 }
@@ -126,6 +129,7 @@ func (l load) connect(b *running) (lanes []*lane, receivers []*receiver, err err
 	for n := range l.lanes {
 		ln := &lane{load: l, number: n, slots: make(chan uint16, l.window),
 			left: make([]atomic.Int32, l.window), sequence: make([]atomic.Int64, l.window)}
+		ln.sentAt = make([]atomic.Int64, l.window)
 		topics := max(l.topics, 1)
 		for topic := range topics {
 			ln.topics = append(ln.topics, fmt.Sprintf("bench/%s/%d", l.name, n*topics+topic))
@@ -239,6 +243,7 @@ func (ln *lane) publish(slot uint16, payload []byte, now time.Time) error {
 	}
 	ln.left[slot].Store(parts)
 	ln.sequence[slot].Store(int64(ln.sent))
+	ln.sentAt[slot].Store(now.UnixNano())
 	binary.BigEndian.PutUint64(payload, uint64(ln.sent))
 	binary.BigEndian.PutUint64(payload[8:], uint64(now.UnixNano()))
 	binary.BigEndian.PutUint16(payload[16:], slot)
@@ -290,6 +295,9 @@ func (ln *lane) readAcks() {
 		slot := identifier - 1
 		if int(slot) >= ln.load.window || (kind != typePubcomp && !mark(&ln.acked, int(ln.sequence[slot].Load()))) {
 			return
+		}
+		if ln.load.rate > 0 {
+			ln.maxAck = max(ln.maxAck, time.Since(time.Unix(0, ln.sentAt[slot].Load())))
 		}
 		if kind != typePubrec {
 			ln.done(slot)
@@ -347,6 +355,7 @@ func collect(lanes []*lane, receivers []*receiver, duration time.Duration) outco
 	var o outcome
 	for _, ln := range lanes {
 		o.Published += ln.sent
+		o.MaxAck = max(o.MaxAck, ln.maxAck)
 		for n := range ln.sent {
 			acked := ln.load.qos == 0 || has(ln.acked, n)
 			if !acked {

@@ -15,6 +15,7 @@ import (
 // dropEvery-th one.
 type relay struct {
 	dropEvery   int
+	ackDelay    time.Duration
 	mu          sync.Mutex
 	subscribers map[string]net.Conn // by topic
 	count       int
@@ -70,7 +71,7 @@ func (r *relay) answer(conn net.Conn, first byte, body []byte) {
 		conn.Write([]byte{0x90, 3, body[0], body[1], 1})
 	case typePublish:
 		topic := 2 + int(binary.BigEndian.Uint16(body))
-		conn.Write([]byte{typePuback << 4, 2, body[topic], body[topic+1]})
+		time.AfterFunc(r.ackDelay, func() { conn.Write([]byte{typePuback << 4, 2, body[topic], body[topic+1]}) })
 		r.count++
 		if r.dropEvery == 0 || r.count%r.dropEvery != 0 {
 			packet := binary.AppendUvarint([]byte{first}, uint64(len(body)))
@@ -83,6 +84,15 @@ func TestEverythingAcknowledgedArrives(t *testing.T) {
 	b := (&relay{}).listen(t)
 	result, err := load{name: "relay", qos: 1, lanes: 1, subscribers: 1, window: 8}.run(b, 200*time.Millisecond)
 	if err != nil || result.Lost != 0 || result.Unacked != 0 || result.Delivered == 0 || result.Rate == 0 {
+		t.Fatalf("%+v, %v", result, err)
+	}
+}
+
+func TestALateAcknowledgementIsMeasured(t *testing.T) {
+	const delay = 300 * time.Millisecond
+	b := (&relay{ackDelay: delay}).listen(t)
+	result, err := load{name: "relay", qos: 1, lanes: 1, subscribers: 1, window: 8, rate: 100}.run(b, 200*time.Millisecond)
+	if err != nil || result.MaxAck < delay {
 		t.Fatalf("%+v, %v", result, err)
 	}
 }
