@@ -204,7 +204,8 @@ impl Grantor {
         }
         let due = term.commit_a_second_ago(now).unwrap_or_default();
         let count = term.count(renewal.node, renewal.epoch, now);
-        // A node whose disk hangs applies entries from memory whenever they are sent again. Each new lease would stall the SUBACKs.
+        // After a refusal the node must catch up on its disk too. With a hung disk it catches up in memory from time to time, and
+        // each lease that it got then would stall the SUBACKs again.
         let behind = renewal.applied < due || (count.is_behind && !self.has_synced(renewal.node, due));
         if behind {
             let (node, applied) = (renewal.node, renewal.applied);
@@ -439,12 +440,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_epoch_does_not_end_a_cut() {
+    fn a_new_epoch_keeps_the_reasons_for_a_refusal() {
         let (mut term, node, other) = (Term::new(1), NodeId::new(1), NodeId::new(2));
         let count = term.count(node, NodeEpoch::new(1), Duration::ZERO);
-        count.answered = Some(Duration::ZERO);
+        (count.answered, count.is_behind) = (Some(Duration::ZERO), true);
         count.unreached.insert(other, Duration::ZERO);
         let count = term.count(node, NodeEpoch::new(2), Duration::from_secs(9));
         assert_eq!((count.answered, count.unreached.get(&other)), (None, Some(&Duration::ZERO)));
+        assert!(count.is_behind);
     }
 }

@@ -44,7 +44,7 @@ impl Membership {
 
     /// `told` has the position that each member knows.
     async fn tell_position(&self, members: &BTreeMap<Ordinal, NodeId>, told: &mut BTreeMap<NodeId, Position>) {
-        let position = self.identity.log_position();
+        let position = self.identity.log().position();
         let uninformed = members.iter().filter(|(_, node)| **node != self.node.id && told.get(node) != Some(&position));
         let hellos = uninformed.map(|(ordinal, node)| async move {
             let answered = timeout(TIMEOUT, self.say_hello(*ordinal, *node)).await.unwrap_or(false);

@@ -152,11 +152,6 @@ impl Identity {
         &self.log
     }
 
-    /// Returns how far this node's log is durable.
-    pub(super) fn log_position(&self) -> Position {
-        self.log.position()
-    }
-
     fn hello(&self) -> proto::HelloRequest {
         proto::HelloRequest {
             cluster_id: self.cluster_text(),
@@ -165,7 +160,7 @@ impl Identity {
             incarnation: self.incarnation,
             process: Some(self.process),
             started: Some(message(self.started)),
-            log: Some(message(self.log_position())),
+            log: Some(message(self.log.position())),
             lease_millis: Some(self.lease_millis),
         }
     }
@@ -214,7 +209,7 @@ impl Identity {
             outdated: outdated.is_some(),
             process: Some(self.process),
             started: Some(message(self.started)),
-            log: Some(message(self.log_position())),
+            log: Some(message(self.log.position())),
             ordinal: Some(self.ordinal.get()),
         }
     }

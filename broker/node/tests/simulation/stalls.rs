@@ -10,7 +10,7 @@ use crate::faults::{Fault, inject, rush};
 use crate::history::{count, counted};
 use crate::probes::{Probes, Request};
 use crate::scheduler::now;
-use crate::schedules::{await_spread_leaders, hand_over};
+use crate::schedules::hand_over;
 use crate::world::{ELECTIONS, World};
 
 /// Name of the count of these schedules.
@@ -35,7 +35,7 @@ pub(crate) fn run(world: &mut World) {
 
 /// No node can lead better than another, so none tries to.
 fn hang_all_disks(world: &mut World) {
-    await_spread_leaders(world);
+    choose_a_leader(world);
     let (before, until) = (counted(ELECTIONS), now() + HANDOVER);
     world.machines.iter_mut().for_each(|machine| machine.stalled_until = until);
     rush(world);
