@@ -13,7 +13,7 @@ const sameMoment = 500 * time.Millisecond
 // verdict is the evaluation of a run's records.
 type verdict struct {
 	Rounds, Acknowledged, Unmatched, Arrived, WhileCut int
-	// Ended counts transient sessions that ended before their message was acknowledged, so that it had no receiver.
+	// Ended counts transient sessions that ended before their message was due.
 	Ended  int
 	ByNode map[string]*nodeCount
 	// Problems are violations of the broker's guarantees.
@@ -55,7 +55,8 @@ func conclude(records []record, minCut int) error {
 
 // weigh evaluates the records of a run. A message that was acknowledged after a SUBACK must arrive, whatever reason
 // code the PUBACK had. The only exception: a transient session ends with its connection, and a message acknowledged
-// after that had no receiver.
+// after that had no receiver. A message with a success may also be a hint, which is due only at the next SUBACK
+// (docs/adr/0071-hinted-handoff.md).
 func weigh(records []record) verdict {
 	v := verdict{ByNode: map[string]*nodeCount{}}
 	arrived, granted, ends, present := map[int]bool{}, map[int]record{}, map[string][]time.Time{}, map[string]bool{}
@@ -104,12 +105,30 @@ func weigh(records []record) verdict {
 			v.Arrived++
 		case !e.Durable && endedBetween(ends[e.Client], grant.Time, e.Time.Add(sameMoment)):
 			v.Ended++
+		case !e.Durable && e.Reason == 0 && wasLastGrant(records, grant):
+			v.Ended++
 		default:
 			v.Problems = append(v.Problems, fmt.Sprintf(
 				"message %d, subscribed at %s and acknowledged with 0x%02x through %s, never reached %s", e.Number, e.Broker, e.Reason, e.Via, e.Client))
 		}
 	}
 	return v
+}
+
+// wasLastGrant returns whether the connection that got this SUBACK has ended without another one.
+func wasLastGrant(records []record, grant record) bool {
+	for _, e := range records {
+		if e.Client != grant.Client || !e.Time.After(grant.Time) {
+			continue
+		}
+		switch e.Kind {
+		case kindSubscribed:
+			return false
+		case kindDisconnected, kindConnected:
+			return true
+		}
+	}
+	return false
 }
 
 func endedBetween(ends []time.Time, from, to time.Time) bool {

@@ -12,6 +12,7 @@ use covey_types::{NodeEpoch, NodeId, Ordinal, OwnerEpoch, ShardId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::shard::{Once, Publication};
 use crate::{meta, retained};
 
 /// Samples of one file, encoded.
@@ -58,6 +59,7 @@ fn meta_and_retained_groups_keep_their_bytes() {
     retained_once(&mut samples);
     retained_refusal(&mut samples);
     retained_fence(&mut samples);
+    meta_hints(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -128,6 +130,38 @@ fn meta_rows(samples: &mut Samples) {
     meta::MetaState::restore(rows).unwrap();
 }
 
+/// Returns a hint from the first epoch for the second.
+pub(crate) fn hint() -> meta::Hint {
+    let message = Publication {
+        topic: "a/b".into(),
+        qos: QoS::ExactlyOnce,
+        retain: true,
+        publisher: Some("client".into()),
+        expiry: Some(1019),
+        retained_index: Some(1020),
+        once: Some(Once { key: "q1".into(), number: 1021, floor: 1022 }),
+        body: Bytes::from_static(b"body"),
+    };
+    let [sender_epoch, receiver_epoch] = [1, 2].map(NodeEpoch::new);
+    meta::Hint { sender: NODE, sender_epoch, receiver_epoch, first: 1023, messages: vec![message] }
+}
+
+fn meta_hints(samples: &mut Samples) {
+    let store = meta::Command::StoreHint { hint: hint(), limit: 1024 };
+    samples.add("meta.Command.StoreHint", &store);
+    samples
+        .add("meta.Command.DeleteHints", &meta::Command::DeleteHints { receiver: NodeEpoch::new(1025), through: 1026 });
+    // Replicas must refuse the same hints.
+    samples.add("meta.hint.bytes", &hint().bytes());
+    let (mut state, mut rows) = (meta::MetaState::default(), BTreeMap::new());
+    let up = |node| meta::Command::NodeUp { node, incarnation: 1, former: None };
+    for command in [form(), up(NODE), up(OTHER), store] {
+        rows.clear();
+        state.apply(406, command, &mut rows);
+    }
+    stored(samples, "meta.hint", &rows);
+}
+
 fn write(number: u64, topic: &str) -> retained::Write {
     retained::Write {
         node: NODE,
@@ -178,7 +212,7 @@ fn retained_rows(samples: &mut Samples) {
 }
 
 fn retained_once(samples: &mut Samples) {
-    let once = Some(crate::shard::Once { key: "k".into(), number: 1113, floor: 1112 });
+    let once = Some(Once { key: "k".into(), number: 1113, floor: 1112 });
     let entry = retained::Entry {
         time: 1114,
         writes: vec![retained::Write { once, ..write(1, "t") }],
@@ -193,7 +227,7 @@ fn retained_once(samples: &mut Samples) {
 }
 
 fn retained_refusal(samples: &mut Samples) {
-    let once = Some(crate::shard::Once { key: "k".into(), number: 1118, floor: 1117 });
+    let once = Some(Once { key: "k".into(), number: 1118, floor: 1117 });
     let writes = vec![retained::Write { once, refusal: retained::Refusal::Final, ..write(1, "t") }];
     let entry = retained::Entry { time: 1119, writes, ..retained::Entry::default() };
     samples.row("retained.Entry.final_refusal", &entry.encode());

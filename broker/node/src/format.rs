@@ -215,6 +215,7 @@ fn to_transient(samples: &mut Samples) {
     samples.add("ToTransient.Qos0", &ToTransient::Qos0(plain));
     samples.add("ToTransient.Sync", &ToTransient::Sync(1041));
     samples.add("ToTransient.Known", &ToTransient::Known(1042));
+    samples.add("ToTransient.AfterHints", &ToTransient::AfterHints(1062));
 }
 
 fn from_transient(samples: &mut Samples) {

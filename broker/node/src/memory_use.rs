@@ -17,6 +17,8 @@ pub enum MemoryKind {
     Wills,
     /// Durable sessions in the fullest shard that the node leads.
     DurableSessions,
+    /// Messages that wait for the transient sessions of unreachable nodes. Every node holds all of them.
+    Hints,
 }
 
 /// Use of one limit.
@@ -38,6 +40,7 @@ impl MemoryUse {
             MemoryKind::Queues => node.memory().queue_use(&node.shard_ids().collect::<Vec<_>>()),
             MemoryKind::Wills => node.memory().will_use(led),
             MemoryKind::DurableSessions => node.memory().session_use(led),
+            MemoryKind::Hints => node.handoff.memory_use(),
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::session::{NodeSessions, Surveyed};
 use crate::shard::Memory;
 use crate::state::{MetaReplica, ShardReplica};
 use crate::tasks::Tasks;
-use crate::transient::{Filters, Incoming};
+use crate::transient::{Filters, Handoff, Incoming};
 use crate::usage::ClusterUsage;
 
 /// A replica that lacks at most this many entries counts as in sync.
@@ -64,6 +64,8 @@ pub struct Node {
     pub(crate) filters: Arc<Filters>,
     /// Streams on which other nodes publish to the transient sessions here.
     pub(crate) incoming: Arc<Incoming>,
+    /// Passes messages for transient sessions through meta while their node is unreachable.
+    pub(crate) handoff: Arc<Handoff>,
     /// Reaches the services of other nodes.
     pub(crate) network: Arc<Network>,
     /// Starts tasks, and waits for them at the end.

@@ -37,7 +37,7 @@ use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
 use crate::tally::Tally;
 use crate::tasks::Tasks;
-use crate::transient::{Filters, Incoming, Peers};
+use crate::transient::{BarrierRounds, Filters, Handoff, Incoming, Peers};
 use crate::usage::ClusterUsage;
 use crate::window::REQUEST_WINDOW_BYTES;
 
@@ -135,7 +135,8 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let (grantor, requests) = mpsc::channel(1024);
         let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor);
-        let node = Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build();
+        let node =
+            Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build(pool.clone());
         spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal: fatal.clone() }, identity.clone());
         let membership = Membership::new(node.clone(), identity, pool);
         membership.resume_formation();
@@ -189,27 +190,46 @@ struct Parts {
 }
 
 impl Parts {
-    fn build(self) -> Arc<Node> {
-        let Self { config, id, raft, states, format_level, retained, network, observer, tasks } = self;
-        let filters = Filters::new(config.mqtt.max_buffered_bytes);
-        let budget = Budget::new(usize::try_from(config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
-        let registry = Registry::new(filters.clone(), retained.clone(), observer.clone(), budget.clone());
-        let (sessions, counter) = (registry.clone(), observer.clone());
+    fn router(&self, sessions: Arc<Registry>) -> Arc<Router> {
+        let max_packet_size = self.config.mqtt.max_packet_size as usize;
+        let client = |shard| ShardClient::new(shard, self.id, self.format_level.clone(), max_packet_size);
+        Arc::new(Router {
+            meta: self.states.meta.clone(),
+            shards: ShardId::all(self.config.cluster.shards).map(client).collect(),
+            peers: Peers::new(self.id, self.states.meta.clone()),
+            sessions,
+            broadcasts: Broadcasts::default(),
+            lease: Lease::new(),
+            observer: self.observer.clone(),
+        })
+    }
+
+    fn handoff(&self, router: &Router, incoming: Arc<Incoming>, filters: Arc<Filters>, pool: Pool) -> Arc<Handoff> {
+        Arc::new(Handoff {
+            raft: self.raft.clone(),
+            meta: self.states.meta.clone(),
+            pool,
+            peers: router.peers.clone(),
+            incoming,
+            filters,
+            lease: router.lease.clone(),
+            format_level: self.format_level.clone(),
+            budget: self.config.mqtt.max_buffered_bytes,
+            rounds: BarrierRounds::default(),
+        })
+    }
+
+    fn build(self, pool: Pool) -> Arc<Node> {
+        let filters = Filters::new(self.config.mqtt.max_buffered_bytes);
+        let budget = Budget::new(usize::try_from(self.config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
+        let registry = Registry::new(filters.clone(), self.retained.clone(), self.observer.clone(), budget.clone());
+        let (sessions, counter) = (registry.clone(), self.observer.clone());
         let deliver = Arc::new(move |message| sessions.deliver_from_peer(&message));
         let incoming = Incoming::new(filters.clone(), deliver, move || counter.dropped_slow());
-        let (lease, usage) =
-            (Lease::new(), ClusterUsage::new(raft.clone(), states.meta.clone(), states.shards.clone()));
-        let router = Arc::new(Router {
-            meta: states.meta.clone(),
-            shards: ShardId::all(config.cluster.shards)
-                .map(|shard| ShardClient::new(shard, id, format_level.clone(), config.mqtt.max_packet_size as usize))
-                .collect(),
-            peers: Peers::new(id, states.meta.clone()),
-            sessions: registry.clone(),
-            broadcasts: Broadcasts::default(),
-            lease: lease.clone(),
-            observer: observer.clone(),
-        });
+        let router = self.router(registry.clone());
+        let (lease, handoff) = (router.lease.clone(), self.handoff(&router, incoming.clone(), filters.clone(), pool));
+        let Self { config, id, raft, states, format_level, retained, network, observer, tasks } = self;
+        let usage = ClusterUsage::new(raft.clone(), states.meta.clone(), states.shards.clone());
         let sessions = NodeSessions::new(SessionContext {
             node: id,
             config: config.clone(),
@@ -220,6 +240,7 @@ impl Parts {
             registry,
             filters: filters.clone(),
             incoming: incoming.clone(),
+            handoff: handoff.clone(),
             observer,
             budget,
             request_window: Budget::new(REQUEST_WINDOW_BYTES),
@@ -245,6 +266,7 @@ impl Parts {
             sessions,
             filters,
             incoming,
+            handoff,
             network,
             tasks,
         })
@@ -257,6 +279,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
         let run = client.clone().run(node.network.clone(), node.router.sessions.clone(), node.tasks.shutdown().clone());
         node.tasks.spawn_lasting("shard client", node.tasks.scheduler().run(Class::Link, run));
     }
+    node.handoff.spawn_tasks(&node.tasks);
     let fence = &node.config.fence;
     let grantor = Grantor {
         raft: node.raft.clone(),
@@ -303,6 +326,7 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
         turn: tokio::sync::Mutex::default(),
         router: node.router.clone(),
         retained: node.retained.clone(),
+        handoff: node.handoff.clone(),
         lease: node.lease.clone(),
         judge,
         usage: node.usage.clone(),

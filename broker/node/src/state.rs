@@ -180,7 +180,7 @@ impl MetaReplica {
         roster.with_one_voter_of_two(|node| raft.status(GroupId::META).voters.contains_key(&node))
     }
 
-    /// Returns a receiver that is notified when members or epochs may have changed. Routes do not count.
+    /// Returns a receiver that is notified when members or epochs may have changed. Routes and hints do not count.
     pub(super) fn changes(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
@@ -203,8 +203,10 @@ impl MetaMachine {
 
 impl StateMachine for MetaMachine {
     fn apply(&mut self, index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
+        use meta::Command::{DeleteHints, FenceShard, Routes, StoreHint};
         let command = meta::Command::decode(command).map_err(unreadable)?;
-        self.has_changed |= !matches!(command, meta::Command::Routes { .. } | meta::Command::FenceShard { .. });
+        self.has_changed |=
+            !matches!(command, Routes { .. } | FenceShard { .. } | StoreHint { .. } | DeleteHints { .. });
         Ok(self.replica.state.write().apply(index, command, &mut RowsAdapter(rows)).encode())
     }
 

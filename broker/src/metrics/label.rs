@@ -134,6 +134,7 @@ label_of!(MemoryKind, "kind", {
     Queues = "queues",
     Wills = "wills",
     DurableSessions = "durable_sessions",
+    Hints = "hints",
 });
 
 label!(

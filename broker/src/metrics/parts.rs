@@ -224,7 +224,7 @@ impl Messages {
             )?,
             delivery_duration: make.histogram(
                 "delivery_duration_seconds",
-                "Seconds from a PUBLISH at QoS 1 or 2 until every session that it matched has it.",
+                "Seconds from a PUBLISH at QoS 1 or 2 until it can be acknowledged.",
                 &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0],
             )?,
             retained: make.gauge("retained_messages", "Number of retained messages in the cluster.")?,

@@ -512,7 +512,7 @@ alerts:
   summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} delivers late'
   description: 1 % of the messages need more than {{ $value | humanizeDuration }} until the sessions have them; {raise} s is the limit.
   meaning: >-
-    The time from a PUBLISH at QoS 1 or 2 until every session that it matched has it, and it is acknowledged, is too long. The
+    The time from a PUBLISH at QoS 1 or 2 until it is stored for every session that it matched, and acknowledged, is too long. The
     time that a subscriber takes to read does not count.
   steps:
   - panels "fsync p99" and "CPU"; QoS 1 and 2 wait for disks
@@ -593,6 +593,7 @@ alerts:
     Durable sessions, subscriptions, the index of queues, and wills each have a part of resources.limits.memory, and the label kind says which
     is nearly used up. Each broker has a limit for transient_subscriptions and one for queues. Each shard has a limit for
     durable_sessions, one for durable_subscriptions and one for wills, so one full shard refuses its clients while others have room.
+    The kind hints counts messages for the transient sessions of a broker that the others do not reach.
   steps:
   - panel "Session memory, fill" over the last week shows which kind grows, on which broker, and since when
   - for queues, start the consumers that are offline or slow

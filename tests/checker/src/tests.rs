@@ -62,7 +62,12 @@ fn a_transient_session_is_owed_only_the_messages_that_it_has_outlived() {
     let session = SessionId::Transient(9);
     let (suback, puback) = (subscribed(session, TOPIC), acknowledged(1, false));
     violates(&[], &[&suback, &puback]);
-    violates(&["delivered"], &[&suback, &puback, &subscribed(session, "other")]);
+    let later = subscribed(session, "other");
+    let unsuback = [Event::Requested { session, filter: TOPIC.into(), subscribe: false }, Event::Confirmed { session }];
+    violates(&["delivered"], &[&suback, &puback, &later]);
+    violates(&["delivered"], &[&suback, &puback, &later, &unsuback]);
+    violates(&["delivered"], &[&suback, &puback, &suback]);
+    violates(&[], &[&suback, &puback, &unsuback, &later]);
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! State machine of the meta group: members, epochs of nodes, and the routes of the shards
+//! State machine of the meta group: members, epochs of nodes, the routes of the shards, and hints
 //! (docs/clustering.md#groups).
 //!
 //! Every node applies it and matches publishes against its routes. A route names a shard, never a client. A shard's
 //! leader numbers its changes with its term in the upper 32 bits; a change with a lower number than the newest is
 //! refused, so a late change of a former leader has no effect.
 
+mod hints;
 mod view;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use covey_codec::QoS;
 use covey_types::{NodeEpoch, NodeId, Ordinal, ShardId};
 use serde::{Deserialize, Serialize};
 
+pub use self::hints::{Hint, Hints};
 use crate::rows::{self, Rows, Unreadable, UnreadableEntry};
 use crate::topic::{Filter, Tree};
 
@@ -79,6 +81,15 @@ pub enum Command {
     ///
     /// Written by a recovery, whatever the format level. Answer: [`Answer::Done`].
     SkipEpochs,
+    /// Keeps messages for the transient sessions of a node. All hints together may be charged `limit` bytes.
+    ///
+    /// Proposed by a node that cannot reach it, from format level 17 on. A repetition is stored again. Answer: [`Answer::Done`];
+    /// [`Answer::Refused`] if there is no room, or if the epoch of the sender or of the receiver is not open.
+    StoreHint { hint: Hint, limit: u64 },
+    /// Deletes the hints for an epoch, up to and including a log index.
+    ///
+    /// Proposed by their receiver when it has delivered them. Answer: [`Answer::Done`].
+    DeleteHints { receiver: NodeEpoch, through: u64 },
 }
 
 /// Result of a [`Command`].
@@ -143,6 +154,8 @@ pub struct MetaState {
     fences: BTreeMap<ShardId, u64>,
     /// Number of nodes that the cluster is to have; `None` if it was never told.
     size: Option<u32>,
+    /// Messages for unreachable nodes.
+    hints: Hints,
 }
 
 impl Command {
@@ -182,7 +195,7 @@ impl Member {
 impl MetaState {
     /// Applies the command of the log entry at `index`.
     pub fn apply(&mut self, index: u64, command: Command, rows: &mut dyn Rows) -> Answer {
-        match command {
+        let answer = match command {
             Command::Form { cluster, shards, members } => self.form(cluster, shards, members, rows),
             Command::Join { node, ordinal } => self.join(node, ordinal, rows),
             Command::NodeUp { node, incarnation, former } => self.node_up(node, incarnation, former, rows),
@@ -193,7 +206,32 @@ impl MetaState {
             Command::Leave { node } => self.leave(node, rows),
             Command::Recover { survivor } => self.recover(survivor, rows),
             Command::SkipEpochs => self.skip_epochs(rows),
+            Command::StoreHint { hint, limit } => self.store_hint(index, hint, limit, rows),
+            Command::DeleteHints { receiver, through } => {
+                self.hints.delete(receiver, through, rows);
+                Answer::Done
+            }
+        };
+        // Several commands end epochs, and transient sessions end with theirs.
+        for receiver in self.hints.receivers() {
+            if !self.is_open(receiver) {
+                self.hints.delete(receiver, u64::MAX, rows);
+            }
         }
+        answer
+    }
+
+    fn is_open(&self, epoch: NodeEpoch) -> bool {
+        self.members.values().any(|member| member.open_epoch() == Some(epoch))
+    }
+
+    fn store_hint(&mut self, index: u64, hint: Hint, limit: u64, rows: &mut dyn Rows) -> Answer {
+        let are_open = self.is_open(hint.sender_epoch) && self.is_open(hint.receiver_epoch);
+        if !are_open || !self.hints.has_room_for(&hint, limit) {
+            return Answer::Refused;
+        }
+        self.hints.store(index, hint, rows);
+        Answer::Done
     }
 
     fn form(
@@ -404,6 +442,10 @@ impl MetaState {
                     let parsed = filter.parse::<Filter>().map_err(|_| unreadable.clone())?;
                     let qos = value.first().and_then(|bits| QoS::from_bits(*bits)).ok_or(unreadable)?;
                     state.insert_route(shard, filter, &parsed, qos);
+                }
+                hints::ROW => {
+                    let [_receiver, index] = rows::numbers(&key).ok_or(unreadable)?;
+                    state.hints.insert(index, rows::decode(kind, &value)?);
                 }
                 b'z' => state.size = Some(rows::decode(kind, &value)?),
                 _ => return Err(unreadable),

@@ -1,4 +1,5 @@
 use super::*;
+use crate::format::hint;
 
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -106,5 +107,54 @@ fn the_estimate_of_the_rows_follows_the_routes_also_after_a_restart() {
         state.apply(order, Command::Routes { shard: ShardId::new(1), order, changes }, &mut rows);
         assert!((least..least + 100).contains(&state.row_bytes()), "{} after change {order}", state.row_bytes());
         assert_eq!(MetaState::restore(rows.clone()).unwrap().row_bytes(), state.row_bytes());
+    }
+}
+
+/// Returns a state in which the nodes 1 and 2 have the epochs 1 and 2, and the second has hints at the log indexes 3 and 4.
+fn with_two_hints() -> (MetaState, Stored) {
+    let (mut state, mut rows) = (MetaState::default(), Stored::new());
+    let members = [(NodeId::new(2), FIRST), (NodeId::new(1), Ordinal::new(1))].into();
+    let form = Command::Form { cluster: "c".into(), shards: 1, members };
+    let up = |node| Command::NodeUp { node: NodeId::new(node), incarnation: 1, former: None };
+    for (index, command) in (0..).zip([form, up(1), up(2), store_hint(2), store_hint(2)]) {
+        assert_ne!(state.apply(index, command, &mut rows), Answer::Refused);
+    }
+    (state, rows)
+}
+
+/// Returns a command whose limit is so many hints.
+fn store_hint(limit: u64) -> Command {
+    Command::StoreHint { hint: hint(), limit: limit * hint().bytes() }
+}
+
+#[test]
+fn hints_are_bounded_over_a_restart_and_their_receiver_makes_room() {
+    let (mut rows, receiver) = (with_two_hints().1, NodeEpoch::new(2));
+    let mut state = MetaState::restore(rows.clone()).unwrap();
+    assert_eq!(state.apply(5, store_hint(2), &mut rows), Answer::Refused);
+    state.apply(6, Command::DeleteHints { receiver, through: 3 }, &mut rows);
+    assert_eq!(state.apply(7, store_hint(2), &mut rows), Answer::Done);
+    let state = MetaState::restore(rows).unwrap();
+    assert_eq!(state.hints().first(receiver, ..), Some((4, hint().into())));
+    assert_eq!(state.last_hint_for(NodeId::new(2)), Some((receiver, 7)));
+}
+
+#[test]
+fn hints_end_with_the_epoch_of_their_receiver_and_not_with_that_of_their_sender() {
+    let down = |node| Command::NodeDown { node: NodeId::new(node), epoch: NodeEpoch::new(node) };
+    let ends = [
+        (down(1), 2),
+        (down(2), 0),
+        (Command::NodeUp { node: NodeId::new(2), incarnation: 2, former: None }, 0),
+        (Command::Join { node: NodeId::new(3), ordinal: FIRST }, 0),
+        (Command::Recover { survivor: NodeId::new(1) }, 0),
+    ];
+    for (end, left) in ends {
+        let (mut state, mut rows) = with_two_hints();
+        state.apply(5, end.clone(), &mut rows);
+        assert_eq!(state.apply(6, store_hint(9), &mut rows), Answer::Refused, "{end:?}");
+        for state in [state, MetaState::restore(rows).unwrap()] {
+            assert_eq!(state.hints().bytes(), left * hint().bytes(), "{end:?}");
+        }
     }
 }

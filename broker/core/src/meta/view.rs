@@ -1,9 +1,9 @@
 //! Read access to the state of the meta group.
 
 use covey_codec::QoS;
-use covey_types::{NodeId, Ordinal, ShardId};
+use covey_types::{NodeEpoch, NodeId, Ordinal, ShardId};
 
-use super::{Header, Member, MetaState};
+use super::{Header, Hints, Member, MetaState};
 use crate::subscriptions::{Matches, receivers};
 use crate::topic::Name;
 
@@ -13,7 +13,7 @@ const ROW_BYTES: u64 = 64;
 impl MetaState {
     /// Estimates the bytes that all rows take on disk.
     pub fn row_bytes(&self) -> u64 {
-        self.filter_bytes + ROW_BYTES * (self.routes.len() + self.members.len()) as u64
+        self.filter_bytes + self.hints.bytes() + ROW_BYTES * (self.routes.len() + self.members.len()) as u64
     }
 
     /// Returns the cluster id and the counters.
@@ -50,6 +50,17 @@ impl MetaState {
     /// Returns a node that is or was a member.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&node)
+    }
+
+    /// Returns the messages that wait for unreachable nodes.
+    pub fn hints(&self) -> &Hints {
+        &self.hints
+    }
+
+    /// Returns the open epoch of a node and the log index of the newest hint for it; `None` if it has no hint.
+    pub fn last_hint_for(&self, node: NodeId) -> Option<(NodeEpoch, u64)> {
+        let epoch = self.member(node)?.open_epoch()?;
+        Some((epoch, self.hints.last_index(epoch)?))
     }
 
     /// Returns the shards with a subscription that matches the name, each with its highest QoS over all matching

@@ -314,7 +314,7 @@ pub struct SenderSeq {
 }
 
 /// A message on its way from its publisher to the sessions that it matches.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publication {
     /// Topic name.
     pub topic: Box<str>,

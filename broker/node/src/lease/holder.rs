@@ -248,7 +248,7 @@ impl<S: HolderContext> Holder<S> {
             state.until = state.until.max(Some(until));
             if Some(sent) >= state.granted {
                 state.granted = Some(sent);
-                state.leased = leased;
+                (state.leased, state.commit) = (leased, commit);
             }
         });
         Next::Renew

@@ -37,6 +37,8 @@ pub(super) struct State {
     pub(super) granted: Option<Duration>,
     /// Nodes that may hold a lease, by that grant.
     pub(super) leased: Vec<NodeId>,
+    /// Commit index of meta, by that grant.
+    pub(super) commit: u64,
 }
 
 impl State {
@@ -115,7 +117,19 @@ impl Lease {
         let epoch = self.epoch();
         self.released.cancel();
         let epoch = epoch?;
-        self.state.subscribe().wait_for(|state| state.epoch != Some(epoch)).await.ok().map(|_| epoch)
+        self.until_over(epoch).await;
+        Some(epoch)
+    }
+
+    /// Waits until this is not the current epoch.
+    pub(crate) async fn until_over(&self, epoch: NodeEpoch) {
+        // Cannot fail: `self` owns the sender.
+        drop(self.state.subscribe().wait_for(|state| state.epoch != Some(epoch)).await);
+    }
+
+    /// Returns the commit index of meta, by the last grant.
+    pub(crate) fn commit(&self) -> u64 {
+        self.state.borrow().commit
     }
 
     /// Returns the nodes that may hold a lease, by the last grant.

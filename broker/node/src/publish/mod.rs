@@ -3,7 +3,7 @@
 mod broadcasts;
 pub(crate) mod message;
 mod pending_ack;
-mod read_index;
+pub(crate) mod read_index;
 mod retained;
 mod retained_queue;
 mod route;

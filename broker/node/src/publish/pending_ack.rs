@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::broadcasts::Permit;
 use crate::shard::ShardClient;
+use crate::transient::PeerReceipt;
 
 /// Result of a message at one receiver. The highest of all receivers decides the answer.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,8 +36,8 @@ impl Receipt {
 pub(crate) struct PendingAck {
     /// Outcomes of shards.
     pub(super) shards: Vec<(ShardId, oneshot::Receiver<Outcome>)>,
-    /// Answers of peers: the number of their transient sessions that matched.
-    pub(super) peers: Vec<oneshot::Receiver<u32>>,
+    /// Answers for the transient sessions of peers.
+    pub(super) peers: Vec<oneshot::Receiver<PeerReceipt>>,
     /// Highest receipt of the receivers that send none: local sessions, and shards and peers that get it at QoS 0.
     known: Receipt,
     /// Set by [`make_refusal_final`](Self::make_refusal_final).
@@ -91,8 +92,18 @@ impl PendingAck {
             });
         }
         drop(self.permit);
+        let mut hinted = Vec::new();
         for peer in self.peers {
-            highest = highest.max(Receipt::of_transient(peer.await.ok()?));
+            match peer.await.ok()? {
+                PeerReceipt::Matched(sessions) => highest = highest.max(Receipt::of_transient(sessions)),
+                PeerReceipt::Hinted(later) => hinted.push(later),
+            }
+        }
+        for later in hinted {
+            // After a refusal, the answer depends on whether that node returns.
+            if highest != Receipt::Refused || matches!(later.await.ok()?, PeerReceipt::Matched(1..)) {
+                highest = Receipt::Taken;
+            }
         }
         if let Some(repeated) = self.repeated.filter(|_| highest == Receipt::Refused) {
             highest = Box::pin(repeated.refuse()).await?;
@@ -116,5 +127,24 @@ impl Repeated {
             }
         }
         Some(Receipt::Refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_refused_message_that_another_node_has_taken_does_not_wait_for_the_receiver_of_its_hint() {
+        let (_unanswered, later) = oneshot::channel();
+        let peers = [PeerReceipt::Hinted(later), PeerReceipt::Matched(1)].map(|receipt| {
+            let (answer, answered) = oneshot::channel();
+            answer.send(receipt).unwrap();
+            answered
+        });
+        let pending = PendingAck { peers: peers.into(), known: Receipt::Refused, ..PendingAck::default() };
+        assert_eq!(pending.outcome().now_or_never(), Some(Some(Published::Accepted)));
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use covey_types::GroupId;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -53,7 +54,7 @@ impl Rounds {
 ///
 /// Each answer covers all writes that were acknowledged before the call. The lowest one counts, so that a replica that lags does
 /// not chase a growing log.
-pub(super) async fn applied<A, W>(ask: impl Fn() -> A, apply: impl Fn(u64) -> W) -> u64
+pub(crate) async fn applied<A, W>(group: GroupId, ask: impl Fn() -> A, apply: impl Fn(u64) -> W) -> u64
 where
     A: Future<Output = Option<u64>>,
     W: Future,
@@ -62,10 +63,14 @@ where
     loop {
         if Instant::now() >= warn_at {
             warn_at = Instant::now() + WARNING_INTERVAL;
+            let effect = if group == GroupId::META {
+                "CONNECTs and wills wait"
+            } else {
+                "new subscriptions get no retained messages"
+            };
             warn!(
                 index = lowest,
-                "new subscriptions get no retained messages, because the retained group has no leader or this node's \
-                 replica of it is behind"
+                "{effect}, because the {group} group has no leader or this node's replica of it is behind"
             );
         }
         lowest = lowest.into_iter().chain(ask().await).min();
@@ -91,7 +96,7 @@ mod tests {
     async fn read(answers: &[Option<u64>]) -> u64 {
         let (began, left) = (Instant::now(), RefCell::new(answers.iter()));
         let ask = || ready(left.borrow_mut().next().or_else(|| answers.last()).copied().flatten());
-        let reading = applied(ask, |index| sleep_until(began + Duration::from_secs(index)));
+        let reading = applied(GroupId::RETAINED, ask, |index| sleep_until(began + Duration::from_secs(index)));
         timeout(Duration::from_secs(10), reading).await.unwrap()
     }
 

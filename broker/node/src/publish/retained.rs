@@ -243,6 +243,7 @@ impl RetainedMessages {
     /// Returns a log index that is not below any write which was answered before the call, once it is applied here.
     async fn read_index(&self) -> u64 {
         let round = read_index::applied(
+            GroupId::RETAINED,
             || async { self.raft.read_index_at_leader(GroupId::RETAINED).await.ok() },
             |index| self.raft.await_applied(GroupId::RETAINED, index),
         );

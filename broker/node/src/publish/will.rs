@@ -20,7 +20,7 @@ use super::pending_ack::PendingAck;
 use super::retained::RetainedMessages;
 use super::route::{Attempt, Fill, Router, Unrouted};
 use crate::lease::Lease;
-use crate::transient::Peers;
+use crate::transient::{Barrier, Handoff, Peers};
 use crate::turn::Turn;
 use crate::usage::ClusterUsage;
 
@@ -57,6 +57,8 @@ pub(crate) struct WillPublisher {
     pub(crate) router: Arc<Router>,
     /// Stores a will with the retain flag.
     pub(crate) retained: Arc<RetainedMessages>,
+    /// Keeps a will behind the acknowledged messages of its connection.
+    pub(crate) handoff: Arc<Handoff>,
     /// A will is published under a lease only.
     pub(crate) lease: Arc<Lease>,
     /// Asked about each will that names its author.
@@ -77,7 +79,7 @@ impl std::fmt::Debug for WillPublisher {
 
 impl WillPublisher {
     /// Publishes a will under this node's epoch, and again under later epochs until it succeeds. Receivers deduplicate
-    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when all receivers have the will, at the latest
+    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when all receivers have the will or a hint, at the latest
     /// [`RECEIPT_PATIENCE`] after it was stored and sent to them.
     pub(crate) async fn publish(&self, key: Box<str>, mut will: Will, routed: oneshot::Sender<()>) {
         let author = will.body.split_off(message::packet_len(&will.body));
@@ -143,12 +145,13 @@ impl WillPublisher {
             once: Some(Once { key: key.into(), number: 1, floor: 0 }),
             body: will.body.clone(),
         };
+        let mut barrier = self.handoff.barrier(epoch);
         if will.retain {
             publication.retained_index = Some(self.retain(&publication, is_empty, epoch).await?);
         }
         loop {
             let route = || self.router.route(&publication, Attempt::First, fill, epoch);
-            match in_turn(&self.turn, &self.scheduler, route).await {
+            match in_turn(&self.turn, &self.scheduler, std::mem::take(&mut barrier), route).await {
                 Ok(pending) => return Some(pending),
                 Err(Unrouted::NoLease) => return None,
                 Err(Unrouted::NoRoom(window)) => window.relieved().await,
@@ -171,9 +174,10 @@ impl WillPublisher {
 }
 
 /// Does a piece of work in a turn that all wills share. Their receivers run between two turns, or thousands of wills would overflow
-/// their queues.
-async fn in_turn<T>(turn: &Mutex<Turn>, scheduler: &Scheduler, work: impl FnOnce() -> T) -> T {
+/// their queues. The barrier is awaited within the turn, which keeps the wills in order.
+async fn in_turn<T>(turn: &Mutex<Turn>, scheduler: &Scheduler, barrier: Barrier<'_>, work: impl FnOnce() -> T) -> T {
     let mut turn = turn.lock().await;
+    barrier.await;
     if turn.is_over() {
         scheduler.run(Class::Last, ready(())).await;
     }
@@ -201,7 +205,8 @@ mod tests {
 
     #[test]
     fn a_will_that_waits_holds_no_decoded_message() {
-        let needed = size_of::<Publication>() + size_of_val(&in_turn(&Mutex::default(), &Scheduler::new(1), || ()));
+        let needed = size_of::<Publication>()
+            + size_of_val(&in_turn(&Mutex::default(), &Scheduler::new(1), Barrier::default(), || ()));
         let size = future_size(WillPublisher::route);
         assert!(
             size < needed + size_of::<Message>(),
@@ -216,7 +221,12 @@ mod tests {
             std::thread::sleep(TURN);
             routed.set(routed.get() + 1);
         };
-        let mut all = std::pin::pin!(futures::future::join_all((0..5).map(|_| in_turn(&busy, &scheduler, route))));
+        let mut all = std::pin::pin!(futures::future::join_all((0..5).map(|_| in_turn(
+            &busy,
+            &scheduler,
+            Barrier::default(),
+            route
+        ))));
         assert!(futures::poll!(&mut all).is_pending());
         assert_eq!(routed.get(), 1);
         all.await;
@@ -235,7 +245,12 @@ mod tests {
         let connection = |_| tokio::spawn(scheduler.run(Class::User(0), async { std::thread::sleep(TURN) }));
         let connections: Vec<_> = (0..20).map(connection).collect();
         tokio::task::yield_now().await;
-        in_turn(&turn, &scheduler, || std::thread::sleep(TURN)).await;
-        assert!(in_turn(&turn, &scheduler, || connections.iter().all(tokio::task::JoinHandle::is_finished)).await);
+        in_turn(&turn, &scheduler, Barrier::default(), || std::thread::sleep(TURN)).await;
+        assert!(
+            in_turn(&turn, &scheduler, Barrier::default(), || connections
+                .iter()
+                .all(tokio::task::JoinHandle::is_finished))
+            .await
+        );
     }
 }

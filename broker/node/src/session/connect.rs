@@ -11,10 +11,11 @@ use covey_core::shard::{Claim, Claimed, End, Operation, Outcome, Will};
 use covey_mqtt::budget::Backlog;
 use covey_mqtt::events;
 use covey_mqtt::scheduler::{Scheduler, let_others_pass};
-use covey_mqtt::session::{Close, ConnectRequest, Connected, Message, Sessions};
+use covey_mqtt::session::{Close, ConnectRequest, Connected, Ended, Message, Session as _, Sessions};
 use covey_types::{ConnectionId, NodeEpoch};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 use tracing::{debug, info};
 
 use super::context::SessionContext;
@@ -27,7 +28,7 @@ use crate::publish::{WillAuthor, message};
 use crate::shard::HeldSession;
 use crate::transient::TransientSession;
 
-/// Time that a CONNECT waits for its shard.
+/// Time that a CONNECT waits for its shard and for meta.
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The part of it in which it may wait for earlier CONNECTs with its client id. A later claim would only close their connection.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
@@ -54,7 +55,8 @@ impl Sessions for NodeSessions {
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<NodeSession>, ReasonCode> {
         let context = &self.0;
         let Some(epoch) = context.lease.valid_epoch() else { return Err(ReasonCode::ServerUnavailable) };
-        let answered = self.claim(&request, epoch).await;
+        let until = Instant::now() + CLAIM_TIMEOUT;
+        let answered = self.claim(&request, epoch, until).await;
         let client_id = || cut(&request.client_id, NAME_BYTES);
         let user = || cut(&request.principal, NAME_BYTES);
         let (connection, claimed) = match answered {
@@ -91,6 +93,13 @@ impl Sessions for NodeSessions {
             info!(client_id = client_id(), missed = claimed.missed, "the session's full queue missed messages");
         }
         let connected = self.open(&request, &claimed, epoch, connection);
+        // The messages and the will of the former connection may have been stored as hints before the claim was answered.
+        if timeout_at(until, context.handoff.barrier(epoch)).await.is_err() {
+            debug!(client_id = client_id(), "refused: this node has not caught up with meta in time");
+            connected.session.end(Ended { drop_will: true, expiry: None });
+            return Err(ReasonCode::ServerUnavailable);
+        }
+        context.open_shares(&connected.session.local);
         if context.lease.until_valid(epoch).await.is_err() {
             // `open` may have registered the session in the next epoch, and no connection will end it.
             let session = &connected.session;
@@ -125,8 +134,12 @@ impl NodeSessions {
 
     /// Commits a claim, and returns its connection and its outcome. Returns `None` if the shard did not answer in time; a
     /// claim that is committed nevertheless is ended.
-    async fn claim(&self, request: &ConnectRequest, epoch: NodeEpoch) -> Option<(ConnectionId, Outcome)> {
-        let until = tokio::time::Instant::now() + CLAIM_TIMEOUT;
+    async fn claim(
+        &self,
+        request: &ConnectRequest,
+        epoch: NodeEpoch,
+        until: Instant,
+    ) -> Option<(ConnectionId, Outcome)> {
         let shard = self.0.shard_client_of(&request.client_id).clone();
         let in_turn = async {
             let turn = shard.turn_to_claim(&request.principal, &request.client_id).await;
@@ -135,7 +148,7 @@ impl NodeSessions {
             turn
         };
         let turn = tokio::time::timeout(TURN_TIMEOUT, in_turn).await;
-        let turn = turn.ok().filter(|_| self.0.lease.epoch() == Some(epoch) && tokio::time::Instant::now() < until)?;
+        let turn = turn.ok().filter(|_| self.0.lease.epoch() == Some(epoch) && Instant::now() < until)?;
         let client: Box<str> = request.client_id.as_str().into();
         let will = request.will.as_ref().map(|will| will_of(will, request));
         let claim = |connection| Claim {
@@ -150,7 +163,7 @@ impl NodeSessions {
             limits: self.0.limits(),
         };
         let mut pending = shard.claim(claim, &self.0.connections, until, turn);
-        let (holder, answered) = (pending.holder, tokio::time::timeout_at(until, &mut pending.answer).await);
+        let (holder, answered) = (pending.holder, timeout_at(until, &mut pending.answer).await);
         if let Ok(Ok(outcome)) = answered {
             return Some((holder.connection, outcome));
         }
@@ -170,7 +183,7 @@ impl NodeSessions {
     /// Gives a connection with this client id the turns that it needs for its packets. The last one may be a DISCONNECT, which drops its
     /// will ([MQTT-3.14.4-3]).
     async fn let_former_connection_finish(&self, client: &str) {
-        let began = tokio::time::Instant::now();
+        let began = Instant::now();
         while let Some(former) = self.0.registry.backlog_of(client) {
             // Before a turn it does not know of new packets.
             let_others_pass().await;
@@ -224,7 +237,6 @@ impl NodeSessions {
             // The registry does not know the later connection if that was taken over as well.
             context.registry.evict(&local, Close::TakenOver);
         }
-        context.open_shares(&local);
         Connected {
             session_present: claimed.present,
             missed: claimed.missed,

@@ -18,7 +18,7 @@ use crate::membership::FormatLevel;
 use crate::publish::{RetainedMessages, Router};
 use crate::shard::ShardClient;
 use crate::tasks::Tasks;
-use crate::transient::{Filters, Incoming};
+use crate::transient::{Filters, Handoff, Incoming};
 use crate::usage::ClusterUsage;
 
 /// Parts of the node that sessions use.
@@ -41,6 +41,8 @@ pub(crate) struct SessionContext {
     pub(crate) filters: Arc<Filters>,
     /// Knows which nodes have the newest filters.
     pub(crate) incoming: Arc<Incoming>,
+    /// Keeps new connections and retained messages behind hints.
+    pub(crate) handoff: Arc<Handoff>,
     /// Counts dropped messages, and measures acknowledgements.
     pub(crate) observer: Arc<dyn Observer>,
     /// Counts the bytes that connections hold.
@@ -83,10 +85,12 @@ impl SessionContext {
         }
     }
 
-    /// Waits until the change of this node's transient filters is known on every node that may hold a lease.
+    /// Waits until the change of this node's transient filters is known on every node that may hold a lease, and the sessions
+    /// here have all messages that were acknowledged before the call.
     pub(super) async fn known_everywhere(&self, epoch: NodeEpoch, change: u64) -> Result<(), EpochOver> {
         let mut leased = self.lease.leased_from_now(epoch).await?;
         leased.retain(|node| *node != self.node);
+        self.incoming.until_hints_delivered(self.lease.commit()).await;
         let patience = self.config.fence.lease / 6;
         loop {
             tokio::select! {

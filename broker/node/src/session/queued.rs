@@ -163,7 +163,7 @@ impl NodeSession {
         self.queue.lock().has_ended_as_owner().then(Permit::default)
     }
 
-    /// Waits until the receivers have the session's former retained message of the topic.
+    /// Waits until the receivers have the session's former retained message of the topic, or a hint with it.
     ///
     /// Returns `false` if the connection breaks while receipts are missing. The client may have published a newer message
     /// elsewhere by now, and its will is due. Also returns `false` for a topic that is [refused](super::retaining::Retaining::refused).

@@ -165,6 +165,7 @@ impl NodeSession {
     async fn send_requested(&self, request: &Request) {
         let not_from = request.wanted.no_local.then(|| (*self.local.client).into());
         let mut rest = Some(Reading::new(request.filter.clone(), not_from, None));
+        let mut is_behind_hints = false;
         while let Some(reading) = rest {
             let (mut found, next) = tokio::select! {
                 slice = self.context.retained.read(reading) => slice,
@@ -176,6 +177,10 @@ impl NodeSession {
             }
             let mut topics = self.local.backlog.records();
             topics.set(found.iter().map(|found| found.topic.len()).sum());
+            // Live copies of the messages that these have replaced may still be hints. All slices are as of the first one.
+            if !found.is_empty() && !std::mem::replace(&mut is_behind_hints, true) {
+                self.context.handoff.barrier(self.local.epoch).await;
+            }
             for found in &found {
                 if !self.send_one_retained(found, request).await {
                     return;

@@ -54,6 +54,8 @@ struct State {
     tree: Tree<ConnectionId, Options>,
     /// Subscriptions per filter, counted by QoS.
     counts: HashMap<Box<str>, QosCounts>,
+    /// Number of filters with a subscription above QoS 0.
+    above_qos0: usize,
     /// Bytes that the subscriptions and their filters are charged.
     bytes: u64,
     /// True from a refusal until a quarter of the limit is free again.
@@ -76,6 +78,11 @@ impl Filters {
     /// Returns the bytes that the subscriptions are charged, and their limit.
     pub(crate) fn memory_use(&self) -> MemoryUse {
         MemoryUse { used: self.state.lock().bytes, limit: self.limit }
+    }
+
+    /// Returns whether any subscription is above QoS 0.
+    pub(super) fn need_receipts(&self) -> bool {
+        self.state.lock().above_qos0 > 0
     }
 
     /// Returns whether one more subscription fits. Its filter is assumed to be new.
@@ -234,6 +241,7 @@ impl State {
             self.counts.shrink_if_sparse();
         }
         if before != after {
+            self.above_qos0 = self.above_qos0 + above_qos0(after) - above_qos0(before);
             self.change += 1;
             let Frame { data } = frame::encode(&FromTransient::Change { change: self.change, filter, qos: after });
             let size = data.len() + CHANGE_BYTES;
@@ -241,4 +249,9 @@ impl State {
             self.followers.retain(|follower| follower.send(Ok(frame.clone())).is_ok());
         }
     }
+}
+
+/// Returns 1 for a filter whose highest QoS is above 0, and otherwise 0.
+pub(super) fn above_qos0(highest: Option<QoS>) -> usize {
+    usize::from(highest > Some(QoS::AtMostOnce))
 }

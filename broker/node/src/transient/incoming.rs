@@ -1,9 +1,10 @@
 //! Streams that other nodes opened: they publish to the transient sessions here and follow their filters.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use covey_core::meta::Hint;
 use covey_core::shard::Publication;
 use covey_types::{NodeEpoch, NodeId};
 use futures::{Stream, StreamExt as _};
@@ -29,8 +30,8 @@ const MESSAGES_PER_TURN: usize = 128;
 /// Delivers a message to the sessions here and returns the number that matched.
 pub(crate) type Deliver = Arc<dyn Fn(Publication) -> u32 + Send + Sync>;
 
-/// Per sender, its epoch and the number of the last message received.
-type Received = HashMap<NodeId, (NodeEpoch, u64)>;
+/// Number of the last message received, by sender and by its epoch. Only the last epoch may use a stream; earlier ones may have hints.
+type Received = HashMap<NodeId, BTreeMap<NodeEpoch, u64>>;
 
 /// The streams of one sender. It has given up a stream before it opens the next, but what it wrote may still arrive.
 #[derive(Debug, Default)]
@@ -57,8 +58,10 @@ pub(crate) struct Incoming {
     streams: Mutex<HashMap<NodeId, Arc<Mutex<Streams>>>>,
     /// Per node, the change of the filters up to which it knows them.
     known: watch::Sender<HashMap<NodeId, u64>>,
-    /// Cancelled when the present epoch ends, which ends its streams.
-    over: Mutex<CancellationToken>,
+    /// Log index of meta up to which the hints for this node are delivered.
+    hints_delivered: watch::Sender<u64>,
+    /// The present epoch, and a token that the next one cancels, which ends its streams.
+    epoch: Mutex<(Option<NodeEpoch>, CancellationToken)>,
 }
 
 impl std::fmt::Debug for Incoming {
@@ -80,18 +83,62 @@ impl Incoming {
             received: Mutex::default(),
             streams: Mutex::default(),
             known: watch::channel(HashMap::new()).0,
-            over: Mutex::default(),
+            hints_delivered: watch::Sender::default(),
+            epoch: Mutex::default(),
         })
     }
 
     /// Handles a change of this node's epoch: numbers and filters of the former one are void, and its streams end.
     pub(crate) fn reset(&self, epoch: NodeEpoch) {
         // Locked to the end, so that no stream of the new epoch begins with the old numbers or filters.
-        let mut over = self.over.lock();
-        std::mem::take(&mut *over).cancel();
+        let mut present = self.epoch.lock();
+        std::mem::replace(&mut *present, (Some(epoch), CancellationToken::new())).1.cancel();
         self.received.lock().clear();
         self.filters.reset(epoch);
         self.known.send_modify(HashMap::clear);
+    }
+
+    /// Returns the epoch of the last [`reset`](Self::reset), and a token that the next one cancels.
+    pub(super) fn epoch(&self) -> (Option<NodeEpoch>, CancellationToken) {
+        self.epoch.lock().clone()
+    }
+
+    /// Returns the pacing for a task that delivers messages of other nodes.
+    pub(super) fn intake() -> Intake {
+        Intake::handling(MESSAGES_PER_TURN)
+    }
+
+    /// Delivers those messages of a hint that no stream and no other hint has brought.
+    pub(super) async fn receive_hint(&self, hint: &Hint, over: &CancellationToken, intake: &mut Intake) {
+        for (number, message) in (hint.first..).zip(&hint.messages) {
+            let receive = || {
+                let Ok(mut received) = self.received_unless(over) else { return };
+                let last = received.entry(hint.sender).or_default().entry(hint.sender_epoch).or_default();
+                if number > *last {
+                    *last = number;
+                    (self.deliver)(message.clone());
+                }
+            };
+            intake.handle(receive).await;
+        }
+    }
+
+    pub(super) fn note_hints_delivered(&self, index: u64) {
+        self.hints_delivered.send_modify(|delivered| *delivered = index.max(*delivered));
+    }
+
+    /// Waits until meta is applied and the hints for this node are delivered up to a log index. Returns how far they are.
+    pub(crate) async fn until_hints_delivered(&self, index: u64) -> u64 {
+        // Cannot fail: `self` owns the sender.
+        self.hints_delivered.subscribe().wait_for(|delivered| *delivered >= index).await.map_or(index, |index| *index)
+    }
+
+    /// Forgets the numbers of each sender's epochs up to the given one, except its last. None of them may have a hint left.
+    pub(super) fn forget_senders(&self, ended: &HashMap<NodeId, Option<NodeEpoch>>) {
+        for (node, epochs) in &mut *self.received.lock() {
+            let (last, ended) = (epochs.keys().next_back().copied(), ended.get(node).copied().flatten());
+            epochs.retain(|epoch, _| Some(*epoch) == last || Some(*epoch) > ended);
+        }
     }
 
     /// Returns whether a node has sent a frame on one of its streams within the time.
@@ -116,7 +163,7 @@ impl Incoming {
         frames: impl Stream<Item = Result<Frame, Status>> + Send + Unpin,
         out: mpsc::UnboundedSender<Result<Frame, Status>>,
     ) -> Result<(), Status> {
-        let over = self.over.lock().clone();
+        let (_, over) = self.epoch();
         over.run_until_cancelled(self.serve_epoch(frames, out, &over)).await.unwrap_or_else(|| Err(epoch_over()))
     }
 
@@ -132,15 +179,8 @@ impl Incoming {
         let ToTransient::Hello { node, epoch } = frame::decode(&first)? else {
             return Err(Status::invalid_argument("the first frame must be a hello"));
         };
-        {
-            // Still locked while it follows the filters, or it could get a later epoch together with this number.
-            let mut received = self.received_unless(over)?;
-            let entry = received.entry(node).or_insert((epoch, 0));
-            if entry.0 < epoch {
-                *entry = (epoch, 0);
-            }
-            self.filters.follow(entry.1, out.clone());
-        }
+        // Still locked while it follows the filters, or it could get a later epoch together with this number.
+        self.filters.follow(*last_number(&mut *self.received_unless(over)?, node, epoch)?, out.clone());
         let streams = self.streams.lock().entry(node).or_default().clone();
         let stream = {
             let mut streams = streams.lock();
@@ -148,10 +188,19 @@ impl Incoming {
             streams.accepted
         };
         debug!(%node, epoch = epoch.get(), "transient stream accepted");
-        let (mut answered, mut intake) = (Instant::now(), Intake::handling(MESSAGES_PER_TURN));
+        let (mut answered, mut intake, mut after_hints) = (Instant::now(), Self::intake(), None);
         while let Some(frame) = intake.next(&mut frames).await {
             let frame = frame::receive(frame)?;
             streams.lock().heard = Some(Instant::now());
+            // The wait begins at the next message. A sender that has just started needs the answer to its `Sync` for a lease.
+            let is_message = matches!(frame, ToTransient::Message(_) | ToTransient::Qos0(_));
+            if let Some(index) = after_hints.take_if(|_| is_message) {
+                tokio::select! {
+                    biased;
+                    _ = self.until_hints_delivered(index) => {}
+                    () = out.closed() => break,
+                }
+            }
             match frame {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
@@ -169,17 +218,22 @@ impl Incoming {
                         answer(&out, &FromTransient::Synced(0))?;
                     }
                 }
+                ToTransient::AfterHints(index) => after_hints = Some(index),
                 ToTransient::Sync(id) => answer(&out, &FromTransient::Synced(id))?,
-                ToTransient::Known(change) => self.known.send_modify(|known| {
-                    if !over.is_cancelled() {
-                        // A late frame of an earlier stream must not lower it.
-                        let known = known.entry(node).or_default();
-                        *known = change.max(*known);
-                    }
-                }),
+                ToTransient::Known(change) => self.note_known(node, change, over),
             }
         }
         Ok(())
+    }
+
+    fn note_known(&self, node: NodeId, change: u64, over: &CancellationToken) {
+        self.known.send_modify(|known| {
+            if !over.is_cancelled() {
+                // A late frame of an earlier stream must not lower it.
+                let known = known.entry(node).or_default();
+                *known = change.max(*known);
+            }
+        });
     }
 
     /// Delivers the message if its number is the next one and returns the number of matching sessions, 1 for a
@@ -194,14 +248,14 @@ impl Incoming {
         let Numbered { number, message } = numbered;
         // Locked during the delivery: two streams of one sender must not deliver out of order.
         let mut received = self.received_unless(over)?;
-        let entry = received.entry(node).or_insert((epoch, 0));
-        if entry.0 != epoch || number > entry.1 + 1 {
+        let last = last_number(&mut received, node, epoch)?;
+        if number > *last + 1 {
             return Err(Status::failed_precondition("the number is not the next one"));
         }
-        if number <= entry.1 {
+        if number <= *last {
             return Ok(1);
         }
-        entry.1 = number;
+        *last = number;
         Ok((self.deliver)(message))
     }
 
@@ -223,6 +277,12 @@ impl Incoming {
         let received = self.received.lock();
         if over.is_cancelled() { Err(epoch_over()) } else { Ok(received) }
     }
+}
+
+/// Returns the number of the last message from a sender. Fails if a later epoch of it has opened a stream.
+fn last_number(received: &mut Received, node: NodeId, epoch: NodeEpoch) -> Result<&mut u64, Status> {
+    let epochs = received.entry(node).or_default();
+    if epochs.keys().next_back() > Some(&epoch) { Err(epoch_over()) } else { Ok(epochs.entry(epoch).or_default()) }
 }
 
 fn epoch_over() -> Status {

@@ -6,9 +6,10 @@
 //!                   <--State, Change, Receipt--
 //! ```
 //! Each node opens a stream to every other node. It publishes on the streams that it opened, and sends its own filters
-//! on the streams that it accepted.
+//! on the streams that it accepted. Messages for a node that does not answer go through meta: [`Handoff`].
 
 mod filters;
+mod handoff;
 mod incoming;
 mod outgoing;
 mod peers;
@@ -19,8 +20,9 @@ mod tests;
 mod wire;
 
 pub(super) use filters::Filters;
+pub(super) use handoff::{Barrier, BarrierRounds, Handoff};
 pub(super) use incoming::Incoming;
-pub(super) use outgoing::{Outgoing, PeerDialer, Stream};
+pub(super) use outgoing::{Outgoing, PeerDialer, PeerReceipt, Stream};
 pub(super) use peers::Peers;
 pub(super) use session::{Admission, Request, TransientSession};
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
-use covey_core::meta::Member;
+use covey_core::meta::{Hint, Member};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Tree};
 use covey_mqtt::budget::{Budget, Charge};
@@ -20,6 +20,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::filters::above_qos0;
 use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::channel::{reply, tell};
 use crate::frame;
@@ -31,6 +32,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stream without a frame for this long, or for three pings if that is longer, is reopened. A large message adds
 /// [`State::transfer_time`].
 const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Most bytes of the messages of one hint. Routes and the ends of epochs wait behind it in meta.
+const HINT_BYTES: usize = 1 << 20;
 
 /// Both ends of a stream to a node.
 pub(crate) struct Stream {
@@ -38,6 +41,15 @@ pub(crate) struct Stream {
     pub to: mpsc::UnboundedSender<Frame>,
     /// From the other node.
     pub from: BoxStream<'static, Result<Frame, Status>>,
+}
+
+/// Result of a QoS 1 or 2 message for the transient sessions of another node.
+#[derive(Debug)]
+pub(crate) enum PeerReceipt {
+    /// So many of them have it; 0 also if their epoch has ended.
+    Matched(u32),
+    /// Meta keeps it for them. `Matched` follows here.
+    Hinted(oneshot::Receiver<Self>),
 }
 
 /// Publishing to one other node.
@@ -54,8 +66,16 @@ pub(crate) struct Outgoing {
     window: Budget,
     /// Counts the QoS 0 messages that the stream has not taken.
     qos0_window: Budget,
-    /// Notified when the other node has named its epoch, which may have ended already.
-    epoch_named: Arc<Notify>,
+    signals: Arc<Signals>,
+}
+
+/// Events of the streams to all other nodes. Each has one task that waits for it.
+#[derive(Debug, Default)]
+pub(super) struct Signals {
+    /// A node has named its epoch, which may have ended already.
+    pub(super) epoch_named: Notify,
+    /// A message awaits its receipt, and none did before.
+    pub(super) receipt_awaited: Notify,
 }
 
 /// Epochs of the two ends of a stream; `None` before the first stream, and for a node that has none.
@@ -74,8 +94,12 @@ struct State {
     epochs: Epochs,
     /// Number of the last message.
     number: u64,
-    /// Messages without a receipt, by number, each with the receiver of its match count.
-    kept: BTreeMap<u64, (Publication, oneshot::Sender<u32>, Charge)>,
+    /// Messages without a receipt, by number, each with the answer to its publisher.
+    kept: BTreeMap<u64, (Publication, oneshot::Sender<PeerReceipt>, Charge)>,
+    /// Number of the last message that has a receipt or is stored as a hint.
+    answered: u64,
+    /// Epoch of the other node and log index of the newest hint for it that is known here.
+    last_hint: Option<(NodeEpoch, u64)>,
     /// Current stream; `None` until the other node has sent its state.
     link: Option<mpsc::UnboundedSender<Frame>>,
     /// Id of the last `Sync`.
@@ -91,7 +115,11 @@ struct State {
 
 /// Filters of the other node, each with its highest QoS.
 #[derive(Default)]
-struct View(Tree<(), QoS>);
+struct View {
+    tree: Tree<(), QoS>,
+    /// Number of those above QoS 0.
+    above_qos0: usize,
+}
 
 /// Opens streams to nodes.
 pub(crate) trait PeerDialer: Send + Sync + 'static {
@@ -106,17 +134,9 @@ impl std::fmt::Debug for Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(own: NodeId, node: NodeId, epoch_named: Arc<Notify>) -> Arc<Self> {
+    pub(super) fn new(own: NodeId, node: NodeId, signals: Arc<Signals>) -> Arc<Self> {
         let (window, qos0_window) = (window::window(), window::window());
-        Arc::new(Self {
-            own,
-            node,
-            state: Mutex::default(),
-            filters: RwLock::default(),
-            window,
-            qos0_window,
-            epoch_named,
-        })
+        Arc::new(Self { own, node, state: Mutex::default(), filters: RwLock::default(), window, qos0_window, signals })
     }
 
     /// Returns the window of the messages without a receipt. Publishers wait while it is exceeded.
@@ -127,20 +147,24 @@ impl Outgoing {
     /// Returns the highest QoS at which a transient session there subscribes to the topic; `None` if none matches.
     pub(crate) fn wants(&self, name: &Name<impl AsRef<str>>) -> Option<QoS> {
         let mut highest = None;
-        self.filters.read().0.matches(name, |(), qos| highest = highest.max(Some(*qos)));
+        self.filters.read().tree.matches(name, |(), qos| highest = highest.max(Some(*qos)));
         highest
     }
 
-    /// Sends a QoS 1 or 2 message, now or on the next stream. The receiver resolves to the number of matching sessions
-    /// when the other node has the message, or to 0 when the epoch of those sessions has ended. It does not resolve
-    /// earlier: if this node's epoch ends first, the kept message is lost while those sessions live on, so it must not
-    /// be acknowledged.
-    pub(crate) fn send(&self, message: Publication) -> oneshot::Receiver<u32> {
+    /// Returns whether any subscription there is above QoS 0.
+    pub(super) fn needs_receipts(&self) -> bool {
+        self.filters.read().above_qos0 > 0
+    }
+
+    /// Sends a QoS 1 or 2 message, now or on the next stream. The receiver resolves when the other node has the message, when meta
+    /// has it as a hint, or when the epoch of its sessions has ended. It does not resolve earlier: if this node's epoch ends first, the
+    /// kept message is lost while those sessions live on, so it must not be acknowledged.
+    pub(crate) fn send(&self, message: Publication) -> oneshot::Receiver<PeerReceipt> {
         let (answer, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         // The epoch may have ended since the message was matched, and then no receipt would come.
         if state.epochs.theirs.is_none() {
-            reply(answer, 0);
+            reply(answer, PeerReceipt::Matched(0));
             return receiver;
         }
         state.number += 1;
@@ -152,7 +176,52 @@ impl Outgoing {
         }
         let charge = self.window.charge(window::size(&message));
         state.kept.insert(number, (message, answer, charge));
+        if number == state.answered + 1 {
+            self.signals.receipt_awaited.notify_one();
+        }
         receiver
+    }
+
+    /// Returns whether a message has neither a receipt nor a hint.
+    pub(super) fn awaits_receipts(&self) -> bool {
+        self.state.lock().unanswered().next().is_some()
+    }
+
+    /// Returns a hint with the oldest of those messages; `None` if there are none. It is empty if the first is too large.
+    pub(super) fn next_hint(&self) -> Option<Hint> {
+        let (state, mut bytes) = (self.state.lock(), 0);
+        let fitting = state.unanswered().map(|(_, message)| message).take_while(|message| {
+            bytes += window::size(message);
+            bytes <= HINT_BYTES
+        });
+        Some(Hint {
+            sender: self.own,
+            sender_epoch: state.epochs.ours?,
+            receiver_epoch: state.epochs.theirs?,
+            first: state.unanswered().next()?.0,
+            messages: fitting.cloned().collect(),
+        })
+    }
+
+    /// Answers the messages of a hint that meta has committed at this log index. They are kept until their receipt nevertheless.
+    pub(super) fn on_stored(&self, hint: &Hint, index: u64) {
+        let mut state = self.state.lock();
+        // Otherwise the numbers are those of other messages by now.
+        if state.epochs.theirs != Some(hint.receiver_epoch) {
+            return;
+        }
+        state.announce((hint.receiver_epoch, index));
+        let last = hint.first + hint.messages.len() as u64 - 1;
+        state.answered = state.answered.max(last);
+        for (_, (_, answer, _)) in state.kept.range_mut(hint.first..=last) {
+            let (next, later) = oneshot::channel();
+            reply(std::mem::replace(answer, next), PeerReceipt::Hinted(later));
+        }
+    }
+
+    /// Has all further messages wait for a hint, given by the epoch of its receiver and its log index.
+    pub(super) fn announce(&self, hint: (NodeEpoch, u64)) {
+        self.state.lock().announce(hint);
     }
 
     /// Sends a QoS 0 message.
@@ -289,12 +358,13 @@ impl Outgoing {
             state.begin(epochs);
         }
         state.on_receipt(received, 1);
+        (state.link, state.partial_streams) = (Some(to.clone()), 0);
+        state.send_last_hint();
         for (number, (message, ..)) in &state.kept {
             let numbered = Numbered { number: *number, message: message.clone() };
             tell(to, frame::encode(&ToTransient::Message(Box::new(numbered))));
         }
-        (state.link, state.partial_streams) = (Some(to.clone()), 0);
-        self.epoch_named.notify_one();
+        self.signals.epoch_named.notify_one();
     }
 
     /// Changes a filter, unless its epoch is known to be over. If the other node then died, nothing would remove the filter, and
@@ -315,6 +385,25 @@ impl Outgoing {
 }
 
 impl State {
+    fn unanswered(&self) -> impl Iterator<Item = (u64, &Publication)> {
+        self.kept.range(self.answered + 1..).map(|(number, (message, ..))| (*number, message))
+    }
+
+    fn announce(&mut self, hint: (NodeEpoch, u64)) {
+        if Some(hint) > self.last_hint {
+            self.last_hint = Some(hint);
+            self.send_last_hint();
+        }
+    }
+
+    fn send_last_hint(&self) {
+        if let Some(((receiver, index), link)) = self.last_hint.zip(self.link.as_ref())
+            && self.epochs.theirs == Some(receiver)
+        {
+            tell(link, frame::encode(&ToTransient::AfterHints(index)));
+        }
+    }
+
     /// Returns whether the stream that began at `opened` has been silent for too long.
     fn is_stalled(&self, opened: Instant, patience: Duration) -> bool {
         self.heard.map_or(opened, |heard| heard.max(opened)).elapsed() > patience + self.transfer_time()
@@ -329,14 +418,15 @@ impl State {
     /// Begins the numbers of another pair of epochs. The sessions of the former pair are gone, so its messages have no receiver.
     fn begin(&mut self, epochs: Epochs) {
         self.on_receipt(self.number, 0);
-        (self.number, self.epochs) = (0, epochs);
+        (self.number, self.answered, self.epochs) = (0, 0, epochs);
     }
 
     /// Resolves all messages up to the number.
     fn on_receipt(&mut self, number: u64, matched: u32) {
+        self.answered = self.answered.max(number.min(self.number));
         let later = self.kept.split_off(&(number + 1));
         for (_, answer, _) in std::mem::replace(&mut self.kept, later).into_values() {
-            reply(answer, matched);
+            reply(answer, PeerReceipt::Matched(matched));
         }
     }
 }
@@ -350,9 +440,10 @@ impl View {
 
     fn change(&mut self, filter: &str, qos: Option<QoS>) {
         let Ok(filter) = filter.parse::<Filter>() else { return };
-        match qos {
-            Some(qos) => self.0.insert(&filter, (), qos),
-            None => self.0.remove(&filter, &()),
+        let former = match qos {
+            Some(qos) => self.tree.insert(&filter, (), qos),
+            None => self.tree.remove(&filter, &()),
         };
+        self.above_qos0 = self.above_qos0 + above_qos0(qos) - above_qos0(former);
     }
 }

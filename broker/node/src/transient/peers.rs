@@ -9,10 +9,9 @@ use covey_core::meta::Member;
 use covey_core::topic::Name;
 use covey_types::{NodeEpoch, NodeId};
 use parking_lot::RwLock;
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::outgoing::{Outgoing, PeerDialer};
+use super::outgoing::{Outgoing, PeerDialer, Signals};
 use crate::state::MetaReplica;
 use crate::tasks::Tasks;
 
@@ -25,11 +24,12 @@ pub(crate) struct Peers {
     meta: Arc<MetaReplica>,
     /// Other members, each with the token that stops its task.
     others: RwLock<BTreeMap<NodeId, (Arc<Outgoing>, CancellationToken)>>,
+    signals: Arc<Signals>,
 }
 
 impl Peers {
     pub(crate) fn new(own: NodeId, meta: Arc<MetaReplica>) -> Arc<Self> {
-        Arc::new(Self { own, meta, others: RwLock::default() })
+        Arc::new(Self { own, meta, others: RwLock::default(), signals: Arc::default() })
     }
 
     /// Keeps a stream to every member; returns when `over` is cancelled. [`end_epoch`](Self::end_epoch) has to follow.
@@ -41,9 +41,9 @@ impl Peers {
         tasks: Tasks,
         over: CancellationToken,
     ) {
-        let (mut changes, epoch_named) = (self.meta.changes(), Arc::new(Notify::new()));
+        let mut changes = self.meta.changes();
         let start = |node| {
-            let (peer, stop) = (Outgoing::new(self.own, node, epoch_named.clone()), over.child_token());
+            let (peer, stop) = (Outgoing::new(self.own, node, self.signals.clone()), over.child_token());
             let (runner, dial) = (peer.clone(), dial.clone());
             tasks.spawn_lasting_until("peer", stop.clone(), async move { runner.run(epoch, dial, ping).await });
             (peer, stop)
@@ -53,7 +53,7 @@ impl Peers {
             tokio::select! {
                 () = over.cancelled() => return,
                 _ = changes.changed() => {}
-                () = epoch_named.notified() => {}
+                () = self.signals.epoch_named.notified() => {}
             }
         }
     }
@@ -102,6 +102,42 @@ impl Peers {
     pub(crate) fn heard(&self, within: Duration) -> Vec<NodeId> {
         let peers = self.others.read();
         peers.iter().filter(|(_, (peer, _))| peer.is_heard(within)).map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the nodes that have not.
+    pub(super) fn silent_for(&self, time: Duration) -> Vec<(NodeId, Arc<Outgoing>)> {
+        let peers = self.others.read();
+        peers
+            .iter()
+            .filter(|(_, (peer, _))| !peer.is_heard(time))
+            .map(|(node, (peer, _))| (*node, peer.clone()))
+            .collect()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.others.read().is_empty()
+    }
+
+    /// Returns whether any node has a transient subscription above QoS 0.
+    pub(super) fn any_needs_receipts(&self) -> bool {
+        self.others.read().values().any(|(peer, _)| peer.needs_receipts())
+    }
+
+    /// Waits until a message awaits its receipt.
+    pub(super) async fn until_receipts_awaited(&self) {
+        while !self.others.read().values().any(|(peer, _)| peer.awaits_receipts()) {
+            self.signals.receipt_awaited.notified().await;
+        }
+    }
+
+    /// Has the further messages to each node wait for those of its hints that are applied here.
+    pub(super) fn announce_hints(&self) {
+        let state = self.meta.state.read();
+        for (node, (peer, _)) in &*self.others.read() {
+            if let Some(hint) = state.last_hint_for(*node) {
+                peer.announce(hint);
+            }
+        }
     }
 
     /// Waits until, for each other node whose epoch is open now, its filters are known here or that epoch has ended.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
-use covey_core::meta::{Command, Member};
+use covey_core::meta::{Command, Hint, Member};
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Options;
 use covey_supervise::Supervisor;
@@ -19,7 +19,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::outgoing::Outgoing;
-use super::{Filters, FromTransient, Incoming, Numbered, PeerDialer, Peers, Stream, ToTransient};
+use super::{Filters, FromTransient, Incoming, Numbered, PeerDialer, PeerReceipt, Peers, Stream, ToTransient};
 use crate::frame;
 use crate::publish::{allow_for_receipts, message};
 use crate::state::MetaReplica;
@@ -79,7 +79,7 @@ impl Pair {
     }
 
     /// Sends a message, and returns the receiver of its receipt; `None` if the other node has no filter for it.
-    fn publish(&self) -> Option<oneshot::Receiver<u32>> {
+    fn publish(&self) -> Option<oneshot::Receiver<PeerReceipt>> {
         Some(self.peers.wanting(&TOPIC.parse().unwrap()).pop()?.0.send(job()))
     }
 }
@@ -90,12 +90,12 @@ async fn a_message_gets_no_receipt_from_the_end_of_its_senders_epoch() {
     let pair = Pair::new(2).await;
     let (mut first, mut second) = (pair.publish().unwrap(), pair.publish().unwrap());
     pair.answer(&FromTransient::Receipt { number: 1, matched: 4 }).await;
-    assert_eq!(first.try_recv(), Ok(4));
+    assert!(matches!(first.try_recv(), Ok(PeerReceipt::Matched(4))));
     pair.over.cancel();
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(pair.publish().is_some(), "the filters count for as long as the lease may");
     pair.peers.end_epoch();
-    assert_eq!(second.try_recv(), Err(TryRecvError::Closed));
+    assert_eq!(second.try_recv().err(), Some(TryRecvError::Closed));
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,7 +111,7 @@ async fn a_message_that_was_matched_right_before_the_end_of_its_receivers_gets_a
     let pair = Pair::new(2).await;
     let (peer, _) = pair.peers.wanting(&TOPIC.parse().unwrap()).pop().unwrap();
     peer.forget_if_gone(&Member { ended: Some(NodeEpoch::new(2)), ..Member::default() });
-    assert_eq!(peer.send(job()).try_recv(), Ok(0));
+    assert!(matches!(peer.send(job()).try_recv(), Ok(PeerReceipt::Matched(0))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -204,7 +204,7 @@ async fn a_node_is_heard_while_a_burst_of_qos_0_messages_holds_up_the_pings() {
 async fn a_large_message_has_time_to_cross_a_slow_stream() {
     let peer = slow_stream().await;
     let receipt = tokio::time::timeout(Duration::from_secs(10), peer.send(job_of(6 << 20))).await;
-    assert_eq!(receipt, Ok(Ok(5)));
+    assert!(matches!(receipt, Ok(Ok(PeerReceipt::Matched(5)))), "{receipt:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -363,4 +363,77 @@ async fn a_node_whose_sessions_lag_behind_small_qos_0_messages_is_heard_and_answ
         tokio::time::advance(Duration::from_millis(100)).await;
     }
     panic!("the ping has waited for 1.5 s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hint_answers_only_its_own_messages_and_they_stay_charged_until_their_receipt() {
+    let pair = Pair::new(2).await;
+    let (peer, _) = pair.peers.wanting(&TOPIC.parse().unwrap()).pop().unwrap();
+    let large = Publication { body: vec![0; 1 << 20].into(), ..job() };
+    let mut answers = [job(), large].map(|message| peer.send(message));
+    let (hint, charged) = (peer.next_hint().unwrap(), peer.window().used());
+    peer.on_stored(&Hint { receiver_epoch: NodeEpoch::FIRST, ..hint.clone() }, 8);
+    assert_eq!(answers[0].try_recv().err(), Some(TryRecvError::Empty), "that hint was for a former epoch");
+    peer.on_stored(&hint, 9);
+    assert!(matches!(answers.each_mut().map(oneshot::Receiver::try_recv), [Ok(PeerReceipt::Hinted(_)), Err(_)]));
+    assert_eq!((peer.next_hint().unwrap().messages.len(), peer.window().used()), (0, charged));
+    pair.answer(&FromTransient::Receipt { number: 2, matched: 1 }).await;
+    assert_eq!(peer.window().used(), 0);
+}
+
+#[tokio::test]
+async fn a_hint_brings_only_what_no_stream_has_brought_also_after_a_restart_of_its_sender() {
+    let (node, first, (delivered, mut deliveries)) = (NodeId::new(2), NodeEpoch::FIRST, mpsc::unbounded_channel());
+    let deliver = move |message: Publication| delivered.send(message.expiry.unwrap()).map_or(0, |()| 1);
+    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(deliver), || ());
+    let marked = |mark| Publication { expiry: Some(mark), ..job() };
+    for (epoch, mark) in [(first, 11), (first.next(), 21)] {
+        let message = ToTransient::Message(Box::new(Numbered { number: 1, message: marked(mark) }));
+        let frames = [ToTransient::Hello { node, epoch }, message].map(|frame| Ok(frame::encode(&frame)));
+        let (out, _answers) = mpsc::unbounded_channel();
+        incoming.clone().serve(futures::stream::iter(frames), out).await.unwrap();
+    }
+    let messages = vec![marked(11), marked(12)];
+    let hint = Hint { sender: node, sender_epoch: first, receiver_epoch: NodeEpoch::new(3), first: 1, messages };
+    for _ in 0..2 {
+        incoming.forget_senders(&[(node, None)].into());
+        incoming.receive_hint(&hint, &incoming.epoch().1, &mut Incoming::intake()).await;
+    }
+    assert_eq!(std::iter::from_fn(|| deliveries.try_recv().ok()).collect::<Vec<_>>(), [11, 21, 12]);
+}
+
+/// A barrier costs each CONNECT a round of heartbeats.
+#[tokio::test(start_paused = true)]
+async fn only_subscriptions_above_qos_0_call_for_barriers() {
+    let (pair, own, filter) = (Pair::new(2).await, Filters::new(1 << 20), TOPIC.parse().unwrap());
+    let steps =
+        [(Some(QoS::ExactlyOnce), true), (Some(QoS::AtMostOnce), false), (Some(QoS::AtLeastOnce), true), (None, false)];
+    for (change, (qos, expected)) in (2..).zip(steps) {
+        pair.answer(&FromTransient::Change { change, filter: TOPIC.into(), qos }).await;
+        own.remove(&filter, ConnectionId::new(1));
+        if let Some(qos) = qos {
+            let options = Options { qos, no_local: false, retain_as_published: false, identifier: None };
+            own.insert(&filter, ConnectionId::new(1), options);
+        }
+        assert_eq!([pair.peers.any_needs_receipts(), own.need_receipts()], [expected; 2], "{qos:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_waits_for_hints_only_when_it_brings_a_message() {
+    let (incoming, (out, answers)) =
+        (Incoming::new(Filters::new(1 << 20), Arc::new(|_| 1), || ()), mpsc::unbounded_channel());
+    let frames = [
+        ToTransient::Hello { node: NodeId::new(2), epoch: NodeEpoch::FIRST },
+        ToTransient::AfterHints(7),
+        ToTransient::Sync(1),
+        ToTransient::Message(Box::new(Numbered { number: 1, message: job() })),
+    ];
+    let mut serving =
+        incoming.clone().serve(futures::stream::iter(frames.map(|frame| Ok(frame::encode(&frame)))), out).boxed();
+    assert!((&mut serving).now_or_never().is_none());
+    assert_eq!(answers.len(), 2, "the state and the answer to the sync");
+    incoming.note_hints_delivered(7);
+    serving.await.unwrap();
+    assert_eq!(answers.len(), 3);
 }

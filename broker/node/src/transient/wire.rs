@@ -20,6 +20,8 @@ pub(crate) enum ToTransient {
     Sync(u64),
     /// The sender knows the receiver's filters up to this change.
     Known(u64),
+    /// Later messages wait until the receiver has delivered its hints up to this log index of meta. Not answered.
+    AfterHints(u64),
 }
 
 /// A message with its number.

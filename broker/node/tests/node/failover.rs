@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::one_shard::{
     self, SHARD, disconnect, keep_clients, publish, subscribe, take, totals, undisturbed, until_queued,
+    withhold_receipts,
 };
 use crate::test_cluster::{TestCluster, filter, message, receive, request, until};
 
@@ -56,7 +57,7 @@ async fn die_with_wills_left(cluster: &mut TestCluster) -> Option<()> {
     let prompt = cluster.admit(0, with_will("prompt", Duration::ZERO, long)).await;
     cluster.lead(SHARD, 2).await;
     // Without the receipt of node 1 the will is not done, so the next leader publishes it again.
-    cluster.links().cut_calls(2, 1);
+    withhold_receipts(cluster, 2, 1).await;
     let began = Instant::now();
     for device in [&delayed, &expiring, &prompt] {
         disconnect(&device.session).await;

@@ -11,6 +11,7 @@ mod flow;
 mod formation;
 mod full_queue;
 mod hello;
+mod hints;
 mod last_requests;
 mod links;
 mod lost_disk;

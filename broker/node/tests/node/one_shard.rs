@@ -9,7 +9,7 @@ use covey_node::{DurableTotals, Durables};
 use covey_types::{GroupId, ShardId};
 use futures::future::join_all;
 
-use crate::test_cluster::{TestCluster, receive, text, until, within};
+use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until, within};
 
 /// The shard of all sessions.
 pub(crate) const SHARD: GroupId = GroupId::shard(ShardId::new(0));
@@ -89,6 +89,15 @@ pub(crate) async fn during<T>(cluster: &TestCluster, terms: &[Term], work: impl 
 /// lapsed returns only when the epoch of that node is over.
 pub(crate) fn keep_clients(config: &mut Config) {
     config.fence.close_clients_after = Duration::from_mins(1);
+}
+
+/// Cuts the calls of one node to another, so that its messages for transient sessions there get neither receipts nor hints. They
+/// wait behind one that is too large for a hint.
+pub(crate) async fn withhold_receipts(cluster: &TestCluster, from: usize, to: usize) {
+    subscribe(&cluster.admit(to, request("large-subscriber", 0)).await.session, filter("large")).await;
+    let publisher = cluster.admit(from, request("large-publisher", 0)).await;
+    cluster.links().cut_calls(from, to);
+    drop(publisher.session.publish(message("large", &"x".repeat(1 << 20)), None));
 }
 
 /// Returns what the leader of the shard has applied; `None` while no running node leads it.

@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::one_shard::{self, SHARD, keep_clients, publish, subscribe, unsubscribe};
+use crate::one_shard::{self, SHARD, keep_clients, publish, subscribe, unsubscribe, withhold_receipts};
 use crate::test_cluster::{TestCluster, delivery, filter, message, request, until, within};
 
 const STATE: &str = "state/value";
@@ -199,7 +199,7 @@ async fn a_retained_copy_overtakes_no_older_live_copy_of_a_writer_that_does_not_
     let (cluster, writer, mut subscribers) = Box::pin(start()).await;
     until_provoked(&cluster, async |round| {
         subscribe_all(&subscribers, Subscription { retain_handling: 2, ..of_round(STATE, round) }).await;
-        cluster.links().cut_calls(2, 1);
+        withhold_receipts(&cluster, 2, 1).await;
         let (numbers, before) = ([3 * round, 3 * round + 1, 3 * round + 2], applied(&cluster, 0));
         let answers = numbers.map(|value| writer.session.publish(retained(STATE, value), None));
         let mut firsts: Vec<Message> = Vec::new();
@@ -236,7 +236,7 @@ async fn a_retained_publish_that_waits_for_receipts_outlives_a_disconnect_but_no
     for (drop_will, expected) in [(false, &[3][..]), (true, &[2, 3])] {
         place_leaders(&cluster).await;
         let writer = cluster.admit(2, request("device", 600)).await;
-        cluster.links().cut_calls(2, 1);
+        withhold_receipts(&cluster, 2, 1).await;
         let _answers = [1, 2].map(|value| writer.session.publish(retained(STATE, value), None));
         assert_eq!(number(&next_copy(&mut watcher, 1).await), 1);
         let ended = writer.session.end(Ended { drop_will, expiry: None }).unwrap();
@@ -256,7 +256,7 @@ async fn a_retained_publish_that_waits_for_receipts_holds_up_no_earlier_publish(
     let mut watcher = cluster.admit(2, request("watcher", 0)).await;
     until_provoked(&cluster, async |round| {
         subscribe(&watcher.session, Subscription { retain_handling: 2, ..of_round("other", round) }).await;
-        cluster.links().cut_calls(2, 1);
+        withhold_receipts(&cluster, 2, 1).await;
         let publishes = [retained(STATE, 1), retained("other", round), retained(STATE, 3)];
         let [mut first, second, third] = publishes.map(|message| Box::pin(writer.session.publish(message, None)));
         let mut is_before_receipts = false;

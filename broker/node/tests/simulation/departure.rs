@@ -17,12 +17,13 @@ pub(crate) const DEPARTURES: &str = "ends of all sessions";
 /// Time in which the nodes have to release everything. A share asks once a minute if its members still have their sessions.
 const LIMIT: Duration = Duration::from_secs(70);
 
-const KINDS: [MemoryKind; 5] = [
+const KINDS: [MemoryKind; 6] = [
     MemoryKind::TransientSubscriptions,
     MemoryKind::DurableSubscriptions,
     MemoryKind::Queues,
     MemoryKind::Wills,
     MemoryKind::DurableSessions,
+    MemoryKind::Hints,
 ];
 
 /// Replaces each session with a transient one, closes all connections, and demands that nothing remains. No history is judged.

@@ -25,6 +25,7 @@ mod faults;
 mod files;
 mod formation;
 mod full_queues;
+mod hints;
 mod history;
 mod machine;
 mod network;
@@ -60,6 +61,7 @@ const TIME_LIMIT: &str = "10m";
 /// Faults that must occur, and cases that the checker must judge, in [`SEEDS`] and in each hundred of a longer range.
 const EXPECTED: &[&str] = &[
     world::ELECTIONS,
+    world::HINTS,
     "crashes",
     faults::PARTITIONS,
     "takeovers",

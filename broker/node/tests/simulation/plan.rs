@@ -12,7 +12,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use crate::client::Pace;
 use crate::faults::Fault;
 use crate::world::World;
-use crate::{failover, formation, quiescence, resubscribe, schedules, stalls};
+use crate::{failover, formation, hints, quiescence, resubscribe, schedules, stalls};
 
 /// Faults that can come any number of times, in a cluster of any size.
 pub(crate) const KINDS: [Fault; 20] = [
@@ -186,6 +186,7 @@ fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {
             schedules::end_an_epoch_during_a_will(world);
             failover::run(world);
         },
+        5 | 26 => hints::run,
         6 => schedules::unbalance_the_leaders,
         // Seeds with the remainder 23 have five nodes.
         11 | 23 if seed % 80 < 40 && subject != Some(Subject::SubscriptionLimit) => stalls::run,

@@ -9,7 +9,7 @@ use covey_mqtt::session::{Connected, Ended, Event, Session as _, Sessions as _};
 use covey_node::{Node, NodeSession};
 use covey_types::ShardId;
 use futures::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, Role, message};
@@ -23,7 +23,8 @@ const PAUSE: Duration = Duration::from_millis(150);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Request {
-    /// A message to a durable session in each shard, until its PUBACK and all its deliveries.
+    /// A message to a durable session in each shard, until its PUBACK and all its deliveries. It also goes to a transient
+    /// session on each node without a probe.
     Publish,
     /// A SUBSCRIBE of a new filter, until its SUBACK.
     Subscribe,
@@ -40,12 +41,17 @@ impl Probes {
         request: Request,
         time: Duration,
     ) -> Self {
+        let ordinals: Vec<_> = ordinals.collect();
         let spawn = |ordinal: usize| {
             let probe = Arc::new(Probe::default());
-            world.machines[ordinal].spawn(|(node, _)| probe.clone().run(node, request, time));
+            if ordinals.contains(&ordinal) {
+                world.machines[ordinal].spawn(|(node, _)| probe.clone().run(node, request, time));
+            } else {
+                world.machines[ordinal].spawn(|(node, _)| probe.clone().listen(node, time));
+            }
             probe
         };
-        let probes: Vec<_> = ordinals.map(spawn).collect();
+        let probes: Vec<_> = (0..world.machines.len()).map(spawn).collect();
         world.run_until("the probes are ready", |_| probes.iter().all(|probe| probe.ready.get().is_some()));
         Self(probes)
     }
@@ -93,22 +99,43 @@ impl Probe {
         }
         self.waits.set(waits).unwrap();
     }
+
+    /// Takes the messages of all probes in a transient session, and measures nothing.
+    async fn listen(self: Arc<Self>, node: Arc<Node>, time: Duration) {
+        let Connected { session, mut events, .. } = connect_transient(&node).await;
+        subscribe(&session, "probe/+").await;
+        self.waits.set(Vec::new()).unwrap();
+        self.ready.set(()).unwrap();
+        self.start.cancelled().await;
+        let end = Instant::now() + time;
+        while let Ok(Some(Event::Deliver(delivery))) = timeout_at(end, events.recv()).await {
+            session.acknowledge(delivery.packet_id.unwrap());
+        }
+        session.end(Ended { drop_will: true, expiry: None });
+    }
 }
 
 fn new_topic() -> String {
-    format!("probe-{}", next_number())
+    format!("probe/{}", next_number())
+}
+
+fn new_client() -> Client {
+    Client::new(usize::MAX - usize::try_from(next_number()).unwrap(), Role::Leaver, QoS::AtLeastOnce)
 }
 
 /// Returns a new durable session of this shard, which subscribes to the topic.
 async fn connect(node: &Node, shard: ShardId, topic: &str) -> Connected<NodeSession> {
-    let new = || Client::new(usize::MAX - usize::try_from(next_number()).unwrap(), Role::Leaver, QoS::AtLeastOnce);
-    let client = std::iter::repeat_with(new).find(|client| client.shard() == shard).unwrap();
+    let client = std::iter::repeat_with(new_client).find(|client| client.shard() == shard).unwrap();
     let connected = node.sessions().connect(client.request(Duration::from_secs(1), None)).await.unwrap();
     subscribe(&connected.session, topic).await;
     connected
 }
 
-async fn subscribe(session: &NodeSession, topic: &str) {
+pub(crate) async fn connect_transient(node: &Node) -> Connected<NodeSession> {
+    node.sessions().connect(new_client().request(Duration::ZERO, None)).await.unwrap()
+}
+
+pub(crate) async fn subscribe(session: &NodeSession, topic: &str) {
     let reasons = session.subscribe(vec![subscription(topic, QoS::AtLeastOnce)]).await;
     assert!(!reasons[0].is_error(), "a probe was refused: {reasons:?}");
 }

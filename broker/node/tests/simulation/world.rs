@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::config::Config;
-use covey_node::Node;
+use covey_node::{MemoryKind, MemoryUse, Node};
 use covey_types::GroupId;
 
 use crate::client::{Client, PUBLISHERS, Pace, Role};
@@ -23,6 +23,8 @@ use crate::{full_queues, retained_limit, subscription_limit};
 pub(crate) const ELECTIONS: &str = "elections";
 /// Number of shards.
 pub(crate) const SHARDS: u16 = 3;
+/// Name of the count of looks at which a node held hints.
+pub(crate) const HINTS: &str = "looks that found hints";
 /// Time in which a cluster without faults has to reach what is awaited.
 const LIMIT: Duration = Duration::from_mins(1);
 /// Time without a packet for any client after which nothing more is expected.
@@ -176,6 +178,9 @@ impl World {
             if now().as_millis().is_multiple_of(LOOK.as_millis()) {
                 record(Event::Time(now()));
                 self.count_elections();
+                if self.nodes().any(|node| MemoryUse::read(node, MemoryKind::Hints).used > 0) {
+                    count(HINTS);
+                }
                 if let Some(operator) = &mut self.operator {
                     operator.look(&mut self.machines);
                 }

@@ -9,9 +9,10 @@ use crate::{Event, MessageId, SessionId};
 pub(super) type Owed = BTreeSet<(SessionId, MessageId)>;
 
 /// A session is owed a message that was first sent after its SUBACK and acknowledged before its UNSUBSCRIBE. A transient
-/// session must also have outlived the acknowledgement: a request that it made afterwards was answered.
+/// session must also have outlived the acknowledgement: a SUBSCRIBE that it sent afterwards, and before that UNSUBSCRIBE, was answered.
+/// Until then the message may be a hint that its node has not seen (docs/adr/0071-hinted-handoff.md).
 pub(super) fn owed(events: &[Event]) -> Owed {
-    let alive = last_answered(events);
+    let alive = last_subscribes(events);
     // Positions in `events`: of each SUBACK in force, and of each PUBLISH.
     let mut subscribers: BTreeMap<&String, BTreeMap<SessionId, usize>> = BTreeMap::new();
     let mut published: BTreeMap<MessageId, (usize, &String)> = BTreeMap::new();
@@ -35,10 +36,9 @@ pub(super) fn owed(events: &[Event]) -> Owed {
             Event::Acknowledged { message } => {
                 let Some(&(sent, topic)) = published.get(message) else { continue };
                 let sessions = subscribers.entry(topic).or_default();
-                // Sessions that have ended are removed, or each later message would visit them again.
-                sessions.retain(|session, _| {
-                    matches!(session, SessionId::Durable(_))
-                        || alive.get(session).is_some_and(|asked| *asked > position)
+                // Subscriptions that are owed nothing more are removed, or each later message would visit them again.
+                sessions.retain(|session, since| {
+                    matches!(session, SessionId::Durable(_)) || alive.get(since).is_some_and(|asked| *asked > position)
                 });
                 let earlier = sessions.iter().filter(|(_, since)| **since < sent);
                 owed.extend(earlier.map(|(session, _)| (*session, *message)));
@@ -49,15 +49,25 @@ pub(super) fn owed(events: &[Event]) -> Owed {
     owed
 }
 
-/// Returns the position in `events` of each session's last request that was answered.
-fn last_answered(events: &[Event]) -> BTreeMap<SessionId, usize> {
+/// Maps the SUBACK of each transient subscription to the last SUBSCRIBE of its session that was answered while it lasted. Both are
+/// positions in `events`.
+fn last_subscribes(events: &[Event]) -> BTreeMap<usize, usize> {
+    let mut subacks: BTreeMap<SessionId, BTreeMap<&String, usize>> = BTreeMap::new();
     let (mut requests, mut answered) = (BTreeMap::new(), BTreeMap::new());
     for (position, event) in events.iter().enumerate() {
         match event {
-            Event::Requested { session, .. } => {
-                requests.insert(*session, position);
+            Event::Requested { session: session @ SessionId::Transient(_), filter, subscribe } => {
+                requests.insert(*session, subscribe.then_some((filter, position)));
+                if !subscribe {
+                    subacks.entry(*session).or_default().remove(filter);
+                }
             }
-            Event::Confirmed { session } => answered.extend(requests.remove_entry(session)),
+            Event::Confirmed { session } => {
+                let Some((filter, asked)) = requests.remove(session).flatten() else { continue };
+                let subacks = subacks.entry(*session).or_default();
+                answered.extend(subacks.values().map(|suback| (*suback, asked)));
+                subacks.insert(filter, position);
+            }
             _ => {}
         }
     }

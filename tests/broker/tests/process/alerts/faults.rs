@@ -234,7 +234,7 @@ async fn long_filters(tester: &Tester<'_>) -> Result<()> {
 
 /// Raises the alerts that need faults of brokers, one after the other, while clients publish.
 pub(super) async fn by_faults(tester: &Tester<'_>, watch: &Watch) -> Result<()> {
-    let [descriptors, hung, leaders, restarts, majority, apart] = super::BY_FAULTS;
+    let [descriptors, hung, leaders, latency, restarts, majority, apart] = super::BY_FAULTS;
     let local = tester.local;
     for number in 0..24 {
         tester.subscribe(number % 3, &format!("wide-{number}"), "t/wide").await?;
@@ -247,13 +247,14 @@ pub(super) async fn by_faults(tester: &Tester<'_>, watch: &Watch) -> Result<()> 
         until_firing(watch, hung, pending()).await?;
         drop(hangs);
         wait::until("all brokers serve", Duration::from_secs(30), async || all_ready(local).await).await?;
+        until_firing(watch, leaders, short_hangs(local, &[&[0], &[1], &[2]])).await?;
         let late = async {
             tokio::select! {
-                ended = short_hangs(local) => ended,
+                ended = short_hangs(local, &[&[1, 2]]) => ended,
                 () = late_messages(tester) => Ok(()),
             }
         };
-        until_firing(watch, leaders, Box::pin(late)).await?;
+        until_firing(watch, latency, Box::pin(late)).await?;
         let killed = async {
             tokio::select! {
                 ended = kills(local) => ended,
@@ -308,13 +309,13 @@ async fn traffic(tester: &Tester<'_>, broker: usize) {
     }
 }
 
-/// Publishes to a transient session on each broker, so that messages wait for as long as any broker hangs. A publisher of
-/// [`traffic`] waits only for an election and has one message at a time, which is too little for the 99th percentile.
+/// Publishes through broker 0, where messages wait while it has no majority. The publisher of [`traffic`] has one message at a
+/// time, which is too little for the 99th percentile.
 async fn late_messages(tester: &Tester<'_>) {
     let publisher = async |number: usize| {
         let options = Options { clean_start: true, ..tester.options(&format!("late-{number}")) };
         loop {
-            if let Ok((mut client, _)) = Client::open(&tester.local.address(number % 3), &options).await {
+            if let Ok((mut client, _)) = Client::open(&tester.local.address(0), &options).await {
                 while client.publish("t/listener", "x").await.is_ok() {
                     sleep(Duration::from_millis(300)).await;
                 }
@@ -322,7 +323,7 @@ async fn late_messages(tester: &Tester<'_>) {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::join!(join_all((0..3).map(|broker| listener(tester, broker))), join_all((0..18).map(publisher)));
+    tokio::join!(listener(tester, 1), join_all((0..18).map(publisher)));
 }
 
 /// Receives messages on a broker whenever that runs.
@@ -366,10 +367,10 @@ fn limit_descriptors(local: &Local, count: Option<u64>) -> Result<()> {
     Ok(())
 }
 
-/// Stops one broker after the other, for long enough that the others elect new leaders.
-async fn short_hangs(local: &Local) -> Result<()> {
-    for turn in 0.. {
-        let hangs = local.pause(turn % 3)?;
+/// Stops one set of brokers after the other, for long enough that a majority elects new leaders.
+async fn short_hangs(local: &Local, turns: &[&[usize]]) -> Result<()> {
+    for brokers in turns.iter().cycle() {
+        let hangs = brokers.iter().map(|broker| local.pause(*broker)).collect::<Result<Vec<_>>>()?;
         sleep(Duration::from_millis(1500)).await;
         drop(hangs);
         sleep(Duration::from_millis(700)).await;

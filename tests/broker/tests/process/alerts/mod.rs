@@ -45,10 +45,11 @@ const BY_MACHINE: [&[&str]; 5] = [
     &["MqttAclNotSynced"],
 ];
 /// Alerts that faults of brokers provoke, one after the other.
-const BY_FAULTS: [&[&str]; 6] = [
+const BY_FAULTS: [&[&str]; 7] = [
     &["MqttFileDescriptorsNearLimit"],
     &["MqttBrokerDown", "MqttClusterDegraded"],
-    &["MqttRaftLeaderFlapping", "MqttDeliveryLatencyHigh"],
+    &["MqttRaftLeaderFlapping"],
+    &["MqttDeliveryLatencyHigh"],
     &["MqttBrokerRestarting", "MqttPeerDeliveryDropped"],
     &["MqttNodeFenced", "MqttRaftNoLeader", "MqttClusterOffline", "MqttPublishStalled"],
     &["MqttMembershipDiverged"],

@@ -1,4 +1,5 @@
-//! Measures how long one broker holds up the clients of another (docs/adr/0070-partial-failures.md).
+//! Measures how long one broker holds up the clients of another (docs/adr/0070-partial-failures.md,
+//! docs/adr/0071-hinted-handoff.md).
 //!
 //! Each limit lies just below the wait without the remedy, since other tests share the cores. The simulation has tighter ones.
 
@@ -7,7 +8,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use covey_codec::ReasonCode;
 use covey_tests::Result;
-use covey_tests::client::Client;
+use covey_tests::client::{Client, Options};
 use covey_tests::wait::until;
 use tokio::time::{Instant, sleep};
 
@@ -108,6 +109,52 @@ async fn a_leader_whose_disk_hangs_hands_its_shards_over() -> Result<()> {
         cluster.says(leader, "HungDisk").await?;
         cluster.set(leader, Switch::SyncDelay, 0)?;
         cluster.local.kill_running(leader)
+    };
+    let outcome = Box::pin(test).await;
+    cluster.finish(outcome).await
+}
+
+/// Returns a transient session that subscribes to `jobs`.
+async fn watcher(cluster: &Cluster, broker: usize) -> Result<Client> {
+    let options = Options { clean_start: true, ..durable("watcher") };
+    let (mut watcher, _) = Client::admitted(&cluster.local.address(broker), &options).await?;
+    watcher.subscribe("jobs").await?;
+    Ok(watcher)
+}
+
+#[tokio::test]
+async fn no_publish_waits_for_a_transient_subscriber_on_a_dead_broker() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let test = async {
+        subscribe_in_all_shards(&cluster).await?;
+        let (leader, mut client) = leader_and_client(&cluster, "meta").await?;
+        let _watcher = watcher(&cluster, leader).await?;
+        let _no_restart = cluster.local.pause_program()?;
+        cluster.local.kill_running(leader)?;
+        demand_answers(Duration::from_secs(7), async |_| client.publish("jobs", "job").await).await
+    };
+    let outcome = Box::pin(test).await;
+    cluster.finish(outcome).await
+}
+
+#[tokio::test]
+async fn a_transient_subscriber_on_a_paused_broker_holds_up_no_publish_and_misses_none() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let test = async {
+        subscribe_in_all_shards(&cluster).await?;
+        let (leader, mut client) = leader_and_client(&cluster, "meta").await?;
+        let mut watcher = watcher(&cluster, leader).await?;
+        let mut paused = Some(cluster.local.pause(leader)?);
+        let publish = async |number: usize| {
+            paused.take_if(|_| number == 20);
+            client.publish("jobs", &number.to_string()).await
+        };
+        demand_answers(Duration::from_secs(7), publish).await?;
+        for number in 0..REQUESTS {
+            let payload = watcher.message(LIMIT).await?.map(|(_, payload)| payload);
+            ensure!(payload == Some(number.to_string()), "got {payload:?} in place of {number}");
+        }
+        Ok(())
     };
     let outcome = Box::pin(test).await;
     cluster.finish(outcome).await
