@@ -72,6 +72,7 @@ type lane struct {
 	maxAck    time.Duration  // written by readAcks only
 	acked     []bool         // by number; written by readAcks only
 	sent      int
+	unblocked time.Time // end of the last wait for a slot; only in a case with a rate
 }
 
 // receiver is one subscriber. Only its goroutine may use its fields until that has ended.
@@ -208,7 +209,7 @@ func (ln *lane) write(until time.Time) error {
 			ln.slots <- slot
 			break
 		}
-		if err := ln.publish(slot, payload, now); err != nil {
+		if err := ln.publish(slot, payload, ln.startOfLatency(began, now)); err != nil {
 			return err
 		}
 	}
@@ -225,27 +226,41 @@ func (ln *lane) write(until time.Time) error {
 	return nil
 }
 
-// pace waits until the next message is due, if the case has a rate. The lanes take turns.
+// pace waits until the next message is due, if the case has a rate.
 func (ln *lane) pace(began time.Time) error {
 	if ln.load.rate == 0 {
 		return nil
 	}
 	err := ln.flush()
-	place := time.Duration(ln.sent*ln.load.lanes + ln.number)
-	time.Sleep(time.Until(began.Add(place * time.Second / time.Duration(ln.load.rate))))
+	time.Sleep(time.Until(ln.due(began)))
 	return err
 }
 
-func (ln *lane) publish(slot uint16, payload []byte, now time.Time) error {
+// due returns the time of the next message in a case with a rate. The lanes take turns.
+func (ln *lane) due(began time.Time) time.Time {
+	place := time.Duration(ln.sent*ln.load.lanes + ln.number)
+	return began.Add(place * time.Second / time.Duration(ln.load.rate))
+}
+
+// startOfLatency returns the time from which the next message waits. If a full window has held it back, that is the time at which it
+// was due. Otherwise a stall would count for one window only (coordinated omission). A late timer of this process does not count.
+func (ln *lane) startOfLatency(began, now time.Time) time.Time {
+	if ln.load.rate > 0 && ln.due(began).Before(ln.unblocked) {
+		return ln.due(began)
+	}
+	return now
+}
+
+func (ln *lane) publish(slot uint16, payload []byte, start time.Time) error {
 	parts := int32(ln.load.subscribers)
 	if ln.load.qos > 0 {
 		parts++
 	}
 	ln.left[slot].Store(parts)
 	ln.sequence[slot].Store(int64(ln.sent))
-	ln.sentAt[slot].Store(now.UnixNano())
+	ln.sentAt[slot].Store(start.UnixNano())
 	binary.BigEndian.PutUint64(payload, uint64(ln.sent))
-	binary.BigEndian.PutUint64(payload[8:], uint64(now.UnixNano()))
+	binary.BigEndian.PutUint64(payload[8:], uint64(start.UnixNano()))
 	binary.BigEndian.PutUint16(payload[16:], slot)
 	binary.BigEndian.PutUint16(payload[18:], uint16(ln.number))
 	topic, _ := ln.load.turn(ln.sent)
@@ -273,6 +288,9 @@ func (ln *lane) take() (uint16, error) {
 	}
 	select {
 	case slot := <-ln.slots:
+		if ln.load.rate > 0 {
+			ln.unblocked = time.Now()
+		}
 		return slot, nil
 	case <-time.After(stall + ln.load.patience):
 		return 0, fmt.Errorf("%s: no progress after %d messages", ln.topics[0], ln.sent)

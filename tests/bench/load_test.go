@@ -97,6 +97,22 @@ func TestALateAcknowledgementIsMeasured(t *testing.T) {
 	}
 }
 
+func TestAStallCountsForAllMessagesThatWereDueInIt(t *testing.T) {
+	const length = time.Second
+	r := &relay{}
+	stallRelay := func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		time.Sleep(length)
+	}
+	l := load{name: "relay", qos: 1, lanes: 1, subscribers: 1, window: 1, rate: 50}
+	result, err := l.runBeside(r.listen(t), length*4/3, stallRelay)
+	// Half of the messages are due in the first two thirds of the stall.
+	if err != nil || result.P50 < length/10 {
+		t.Fatalf("%+v, %v", result, err)
+	}
+}
+
 func TestAnAcknowledgedMessageThatDoesNotArriveIsLost(t *testing.T) {
 	b := (&relay{dropEvery: 100}).listen(t)
 	result, err := load{name: "relay", qos: 1, lanes: 1, subscribers: 1, window: 8}.run(b, 200*time.Millisecond)
