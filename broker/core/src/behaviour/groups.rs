@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use covey_types::{NodeEpoch, NodeId, Ordinal, OwnerEpoch, ShardId};
 
 use super::{Random, Trace};
-use crate::meta::{Command, MetaState};
+use crate::meta::{Command, Hint, MetaState};
 use crate::retained::{Entry, FencingToken, Refusal, RetainedState, Write};
-use crate::shard::Once;
+use crate::shard::{Once, Publication};
 
 pub(super) fn retained_checksum() -> u64 {
     let (random, mut trace, mut state) = (Random(0.into()), Trace::default(), RetainedState::new(6000));
@@ -79,7 +79,7 @@ fn random_write(random: &Random, node: u64, epoch: u64, number: u64) -> Write {
     }
 }
 
-pub(super) fn meta_checksum() -> u64 {
+pub(super) fn meta_checksum(command: fn(&Random, &MetaState, u64) -> Command) -> u64 {
     let (random, mut trace) = (Random(0.into()), Trace::default());
     // A removed node never returns, so many short lives reach more rules than a long one.
     for _ in 0..60 {
@@ -93,7 +93,7 @@ pub(super) fn meta_checksum() -> u64 {
     trace.checksum
 }
 
-fn command(random: &Random, state: &MetaState, index: u64) -> Command {
+pub(super) fn command(random: &Random, state: &MetaState, index: u64) -> Command {
     let (node, ordinal) = (NodeId::new(random.below(7)), || Ordinal::new(random.pick([0, 1, 2, 3])));
     let last = state.member(node).and_then(|member| member.epoch).map_or(1, NodeEpoch::get);
     let epoch = NodeEpoch::new(random.pick([last, last, last + 1, (last - 1).max(1)]));
@@ -114,4 +114,34 @@ fn command(random: &Random, state: &MetaState, index: u64) -> Command {
         28 if index > 50 => Command::Recover { survivor: node },
         _ => Command::SkipEpochs,
     }
+}
+
+/// Half of the commands store or delete hints. Some limits leave exactly enough room, or one byte less.
+pub(super) fn command_with_hints(random: &Random, state: &MetaState, index: u64) -> Command {
+    if index == 1 || random.one_in(2) {
+        return command(random, state, index);
+    }
+    let epoch = || random.any(state.members().filter_map(|(_, member)| member.epoch)).unwrap_or(NodeEpoch::new(1));
+    if random.one_in(4) {
+        return Command::DeleteHints { receiver: epoch(), through: index.saturating_sub(random.below(10)) };
+    }
+    let message = || Publication {
+        topic: random.padding(20).into(),
+        qos: random.qos(),
+        retain: false,
+        publisher: random.one_in(2).then(|| "publisher".into()),
+        expiry: None,
+        retained_index: None,
+        once: random.one_in(2).then(|| random.once()),
+        body: random.padding(200).into(),
+    };
+    let hint = Hint {
+        sender: NodeId::new(0),
+        sender_epoch: epoch(),
+        receiver_epoch: epoch(),
+        first: index,
+        messages: random.several(3, message),
+    };
+    let needed = state.hints().bytes() + hint.bytes();
+    Command::StoreHint { hint, limit: random.pick([needed, needed - 1, 1000, 2000, 4000]) }
 }

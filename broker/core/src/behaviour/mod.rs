@@ -30,7 +30,8 @@ fn each_format_level_keeps_its_rules() {
     }
     samples.row("retained", &groups::retained_checksum().to_be_bytes());
     samples.row("retained.level.14", &groups::fenced_checksum().to_be_bytes());
-    samples.row("meta", &groups::meta_checksum().to_be_bytes());
+    samples.row("meta", &groups::meta_checksum(groups::command).to_be_bytes());
+    samples.row("meta.level.17", &groups::meta_checksum(groups::command_with_hints).to_be_bytes());
     samples.compare_with_advice(include_str!("../behaviour.txt"), ADVICE);
 }
 

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
-use crate::one_shard::{during, term_of, undisturbed};
+use crate::one_shard::{SHARD, during, term_of, undisturbed};
 use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until, within};
 
 const SHARDS: u16 = 3;
@@ -129,6 +129,31 @@ async fn publishes_go_on_while_no_node_can_call_the_meta_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_go_on_while_no_node_can_call_the_leader_of_a_shard() {
     Box::pin(cut_calls_to_one_node(1)).await;
+}
+
+/// A node that has had no lease since its start knows of no leased node, so it suspects no cut.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_gets_no_lease_hands_its_shard_over() {
+    undisturbed(short_lease, async |cluster| {
+        cluster.lead(SHARD, 1).await;
+        cluster.stop(2).await;
+        let meta = term_of(cluster, GroupId::META, 0).await;
+        cluster.links().cut(0, 2);
+        cluster.start(2).await;
+        let handover = async {
+            // The others replace a leader at once while they have not reconnected to it.
+            while !cluster.node(2).leads(SHARD) {
+                cluster.lead(SHARD, 2).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+            until("another node leads the shard", || (0..2).any(|other| cluster.node(other).leads(SHARD))).await;
+        };
+        during(cluster, &[meta], within("the handover", handover)).await?;
+        assert!(!cluster.node(2).has_lease());
+        cluster.admit(0, request("worker", 600)).await;
+        Some(())
+    })
+    .await;
 }
 
 /// The other node cannot follow meta, so it would lose its lease too.

@@ -134,3 +134,28 @@ async fn changed_rules_and_deleted_users_hold_on_every_broker_within_five_second
     }
     local.stop().await
 }
+
+#[tokio::test]
+async fn a_user_that_is_deleted_and_created_again_gets_the_messages_of_the_meantime() -> Result<()> {
+    let folder = folder().await?;
+    let file = manifest(&folder, 1)?;
+    let text = std::fs::read_to_string(&file)?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    let address = local.address(0);
+    let options = |id, user| local.password(user).map(|password| Options::new(id, user, &password));
+    let (mut worker, _) = Client::admitted(&address, &options("deploy.1", "worker")?).await?;
+    assert_eq!(worker.subscribe("jobs/#").await?, ReasonCode::GrantedQos1);
+    let others: Vec<&str> = text.split("\n---\n").filter(|document| !document.contains("name: worker")).collect();
+    std::fs::write(&file, others.join("\n---\n"))?;
+    worker.closed(WITHIN).await?;
+    let (mut publisher, _) = Client::admitted(&address, &options("dispatcher", "dispatcher")?).await?;
+    assert_eq!(publisher.publish("jobs/1", "kept").await?, ReasonCode::Success);
+    std::fs::write(&file, text)?;
+    let admitted = async || {
+        let (client, answer) = Client::answered(&address, &options("deploy.1", "worker").ok()?).await.ok()?;
+        (answer.reason == ReasonCode::Success).then_some(client)
+    };
+    let mut worker = wait::until("the user exists again", 2 * WITHIN, admitted).await?;
+    assert_eq!(worker.message(WITHIN).await?, Some(("jobs/1".into(), "kept".into())));
+    local.stop().await
+}
