@@ -512,7 +512,7 @@ alerts:
   summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} delivers late'
   description: 1 % of the messages need more than {{ $value | humanizeDuration }} until the sessions have them; {raise} s is the limit.
   meaning: >-
-    The time from a PUBLISH at QoS 1 or 2 until it is stored for every session that it matched, and acknowledged, is too long. The
+    Publishers at QoS 1 or 2 wait too long. A broker acknowledges a message when it has stored it for all matching sessions. The
     time that a subscriber takes to read does not count.
   steps:
   - panels "fsync p99" and "CPU"; QoS 1 and 2 wait for disks

@@ -35,12 +35,24 @@ pub struct Hint {
 impl Hint {
     /// Returns the bytes of memory that it is charged.
     pub fn bytes(&self) -> u64 {
-        let contents = |message: &Publication| {
-            let key = message.once.as_ref().map_or(0, |once| once.key.len());
-            message.body.len() + message.topic.len() + message.publisher.as_deref().map_or(0, str::len) + key
-        };
-        RECORD_BYTES + self.messages.iter().map(|message| RECORD_BYTES + contents(message) as u64).sum::<u64>()
+        RECORD_BYTES + self.messages.iter().map(message_bytes).sum::<u64>()
     }
+
+    /// Returns as many of the first messages as a hint of at most `room` bytes can have.
+    pub fn fitting<'a>(messages: impl Iterator<Item = &'a Publication>, room: u64) -> Vec<Publication> {
+        let mut bytes = RECORD_BYTES;
+        let fitting = messages.take_while(|message| {
+            bytes += message_bytes(message);
+            bytes <= room
+        });
+        fitting.cloned().collect()
+    }
+}
+
+fn message_bytes(message: &Publication) -> u64 {
+    let key = message.once.as_ref().map_or(0, |once| once.key.len());
+    let publisher = message.publisher.as_deref().map_or(0, str::len);
+    RECORD_BYTES + (message.body.len() + message.topic.len() + publisher + key) as u64
 }
 
 /// The hints for all nodes.
@@ -58,7 +70,7 @@ impl Hints {
     }
 
     /// Returns whether all hints and this one are charged at most `limit` bytes.
-    pub fn has_room_for(&self, hint: &Hint, limit: u64) -> bool {
+    pub(super) fn has_room_for(&self, hint: &Hint, limit: u64) -> bool {
         self.bytes + hint.bytes() <= limit
     }
 

@@ -51,10 +51,11 @@ impl Rounds {
 }
 
 /// Returns a read index once it is applied. `ask` requests one from the leader, and `apply` waits until one is applied.
+/// `effect` begins the warning about a long wait, and says what clients notice.
 ///
 /// Each answer covers all writes that were acknowledged before the call. The lowest one counts, so that a replica that lags does
 /// not chase a growing log.
-pub(crate) async fn applied<A, W>(group: GroupId, ask: impl Fn() -> A, apply: impl Fn(u64) -> W) -> u64
+pub(crate) async fn applied<A, W>(group: GroupId, effect: &str, ask: impl Fn() -> A, apply: impl Fn(u64) -> W) -> u64
 where
     A: Future<Output = Option<u64>>,
     W: Future,
@@ -63,11 +64,6 @@ where
     loop {
         if Instant::now() >= warn_at {
             warn_at = Instant::now() + WARNING_INTERVAL;
-            let effect = if group == GroupId::META {
-                "CONNECTs and wills wait"
-            } else {
-                "new subscriptions get no retained messages"
-            };
             warn!(
                 index = lowest,
                 "{effect}, because the {group} group has no leader or this node's replica of it is behind"
@@ -96,7 +92,8 @@ mod tests {
     async fn read(answers: &[Option<u64>]) -> u64 {
         let (began, left) = (Instant::now(), RefCell::new(answers.iter()));
         let ask = || ready(left.borrow_mut().next().or_else(|| answers.last()).copied().flatten());
-        let reading = applied(GroupId::RETAINED, ask, |index| sleep_until(began + Duration::from_secs(index)));
+        let reading =
+            applied(GroupId::RETAINED, "a test waits", ask, |index| sleep_until(began + Duration::from_secs(index)));
         timeout(Duration::from_secs(10), reading).await.unwrap()
     }
 

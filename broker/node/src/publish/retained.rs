@@ -244,6 +244,7 @@ impl RetainedMessages {
     async fn read_index(&self) -> u64 {
         let round = read_index::applied(
             GroupId::RETAINED,
+            "new subscriptions get no retained messages",
             || async { self.raft.read_index_at_leader(GroupId::RETAINED).await.ok() },
             |index| self.raft.await_applied(GroupId::RETAINED, index),
         );

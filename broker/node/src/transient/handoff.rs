@@ -34,6 +34,8 @@ use crate::tasks::Tasks;
 
 /// Hints may take the budget of a node divided by this. That is half of the burst that one session may hold (docs/adr/0058-bursts.md).
 const BUDGET_DIVISOR: u64 = 16;
+/// Most bytes of one hint. Routes and the ends of epochs wait behind it in meta.
+const HINT_BYTES: u64 = 1 << 20;
 /// Time between two looks at the nodes whose receipts are awaited.
 const LOOK_INTERVAL: Duration = Duration::from_millis(40);
 /// A node that has sent a frame on its stream within this time gets no hints.
@@ -77,7 +79,7 @@ struct Tallies {
     refused: Tally,
 }
 
-/// See [`Handoff::barrier`]. It is boxed, since thousands of wills and CONNECTs may have room for one.
+/// See [`Handoff::barrier`]. The box keeps the futures of wills and CONNECTs small: thousands of them may exist at once.
 pub(crate) type Barrier<'a> = OptionFuture<BoxFuture<'a, ()>>;
 
 impl Handoff {
@@ -119,6 +121,7 @@ impl Handoff {
             let number = self.rounds.begun.fetch_add(1, Ordering::SeqCst) + 1;
             read_index::applied(
                 GroupId::META,
+                "CONNECTs, wills and retained messages wait",
                 || async { self.raft.read_index_at_leader(GroupId::META).await.ok() },
                 |index| self.incoming.until_hints_delivered(index),
             )
@@ -154,15 +157,16 @@ impl Handoff {
 
     /// Commits the oldest messages without a receipt, and answers their publishers. Returns whether it has done so.
     async fn store_hint(&self, node: NodeId, peer: &Outgoing, tallies: &Tallies) -> bool {
-        let Some(hint) = peer.next_hint() else { return false };
-        let limit = self.memory_use().limit;
-        if hint.messages.is_empty() || !self.meta.state.read().hints().has_room_for(&hint, limit) {
+        let MemoryUse { used, limit } = self.memory_use();
+        let Some(hint) = peer.next_hint(limit.saturating_sub(used).min(HINT_BYTES)) else { return false };
+        if hint.messages.is_empty() {
             if tallies.refused.add(1).is_some() {
                 warn!(
-                %node,
-                limit,
-                "publishers wait for the transient sessions of an unreachable node, because a message is too large for a hint \
-                 or the hints are at their limit");
+                    %node,
+                    limit,
+                    "publishers wait for the transient sessions of an unreachable node, because a message is too large \
+                     for a hint or the hints are at their limit"
+                );
             }
             return false;
         }

@@ -32,8 +32,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stream without a frame for this long, or for three pings if that is longer, is reopened. A large message adds
 /// [`State::transfer_time`].
 const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most bytes of the messages of one hint. Routes and the ends of epochs wait behind it in meta.
-const HINT_BYTES: usize = 1 << 20;
 
 /// Both ends of a stream to a node.
 pub(crate) struct Stream {
@@ -187,19 +185,16 @@ impl Outgoing {
         self.state.lock().unanswered().next().is_some()
     }
 
-    /// Returns a hint with the oldest of those messages; `None` if there are none. It is empty if the first is too large.
-    pub(super) fn next_hint(&self) -> Option<Hint> {
-        let (state, mut bytes) = (self.state.lock(), 0);
-        let fitting = state.unanswered().map(|(_, message)| message).take_while(|message| {
-            bytes += window::size(message);
-            bytes <= HINT_BYTES
-        });
+    /// Returns a hint of at most `room` bytes with the oldest of those messages; `None` if there are none. It is empty if the first
+    /// does not fit.
+    pub(super) fn next_hint(&self, room: u64) -> Option<Hint> {
+        let state = self.state.lock();
         Some(Hint {
             sender: self.own,
             sender_epoch: state.epochs.ours?,
             receiver_epoch: state.epochs.theirs?,
             first: state.unanswered().next()?.0,
-            messages: fitting.cloned().collect(),
+            messages: Hint::fitting(state.unanswered().map(|(_, message)| message), room),
         })
     }
 

@@ -104,7 +104,7 @@ impl Peers {
         peers.iter().filter(|(_, (peer, _))| peer.is_heard(within)).map(|(node, _)| *node).collect()
     }
 
-    /// Returns the nodes that have not.
+    /// Returns the nodes that have sent no frame within the time, or have no stream.
     pub(super) fn silent_for(&self, time: Duration) -> Vec<(NodeId, Arc<Outgoing>)> {
         let peers = self.others.read();
         peers

@@ -371,12 +371,12 @@ async fn a_hint_answers_only_its_own_messages_and_they_stay_charged_until_their_
     let (peer, _) = pair.peers.wanting(&TOPIC.parse().unwrap()).pop().unwrap();
     let large = Publication { body: vec![0; 1 << 20].into(), ..job() };
     let mut answers = [job(), large].map(|message| peer.send(message));
-    let (hint, charged) = (peer.next_hint().unwrap(), peer.window().used());
+    let (hint, charged) = (peer.next_hint(1 << 20).unwrap(), peer.window().used());
     peer.on_stored(&Hint { receiver_epoch: NodeEpoch::FIRST, ..hint.clone() }, 8);
     assert_eq!(answers[0].try_recv().err(), Some(TryRecvError::Empty), "that hint was for a former epoch");
     peer.on_stored(&hint, 9);
     assert!(matches!(answers.each_mut().map(oneshot::Receiver::try_recv), [Ok(PeerReceipt::Hinted(_)), Err(_)]));
-    assert_eq!((peer.next_hint().unwrap().messages.len(), peer.window().used()), (0, charged));
+    assert_eq!((peer.next_hint(1 << 20).unwrap().messages.len(), peer.window().used()), (0, charged));
     pair.answer(&FromTransient::Receipt { number: 2, matched: 1 }).await;
     assert_eq!(peer.window().used(), 0);
 }

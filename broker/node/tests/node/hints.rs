@@ -92,6 +92,28 @@ async fn the_next_connection_of_a_publisher_does_not_overtake_its_hints() {
     }
 }
 
+/// The former connection publishes until the claim is committed, so a barrier that begins with the CONNECT is too early.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_does_not_overtake_a_hint_that_was_stored_during_its_claim() {
+    let mut scene = Scene::new(|_| ()).await;
+    scene.publisher = scene.cluster.admit(0, request("mover", 600)).await;
+    let links = scene.cluster.links();
+    links.cut_calls(2, 1);
+    let moved = async {
+        let publisher = scene.cluster.admit(2, request("mover", 600)).await;
+        publish(&publisher.session, message("state", "second")).await
+    };
+    let meanwhile = async {
+        sleep(CHANCE / 4).await;
+        scene.store_a_hint().await;
+        links.heal_calls(2, 1);
+        sleep(CHANCE).await;
+        links.heal();
+    };
+    tokio::join!(Box::pin(moved), Box::pin(meanwhile));
+    scene.expect(&["first", "second"]).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_will_does_not_overtake_the_hints_of_its_connection() {
     let mut scene = Scene::new(|_| ()).await;
@@ -126,11 +148,13 @@ async fn a_retained_copy_does_not_overtake_the_hints_of_its_topic() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishers_wait_for_a_message_that_does_not_fit_into_the_hints() {
+async fn publishers_wait_only_for_a_message_that_does_not_fit_into_the_hints() {
     let mut scene = Scene::new(|config| config.mqtt.max_buffered_bytes = 2 << 20).await;
-    scene.store_a_hint().await;
+    scene.cluster.links().cut(0, 2);
     let large = "x".repeat(150_000);
-    let mut answer = Box::pin(scene.publisher.session.publish(message("state", &large), None));
+    let [first, mut answer] =
+        ["first", &large].map(|payload| Box::pin(scene.publisher.session.publish(message("state", payload), None)));
+    assert_eq!(within("PUBACK of the message that fits", first).await, Published::Accepted);
     assert_eq!(timeout(CHANCE, &mut answer).await.ok(), None);
     scene.cluster.links().heal();
     assert_eq!(within("PUBACK", answer).await, Published::Accepted);

@@ -80,6 +80,11 @@ impl Links {
         *self.delays.per_byte.lock() = Duration::from_secs(1) / bytes;
     }
 
+    /// Ends the cut of the calls of one node to the other.
+    pub(crate) fn heal_calls(&self, from: usize, to: usize) {
+        self.cuts.send_modify(|cuts| cuts.retain(|link| *link != (from, to)));
+    }
+
     /// Ends all cuts, and closes the connections that were cut.
     pub(crate) fn heal(&self) {
         self.cuts.send_modify(BTreeSet::clear);
