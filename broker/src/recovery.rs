@@ -217,8 +217,8 @@ pub fn request(config: &Config, survey: &Survey) -> Result<u32, Error> {
 
 /// Returns whether the broker with this disk was asked to continue the cluster alone.
 pub(crate) fn is_requested(dir: &Path, node: NodeId) -> io::Result<bool> {
-    match fs::read_to_string(dir.join(REQUEST)) {
-        Ok(text) => Ok(text == node.to_string()),
+    match fs::read(dir.join(REQUEST)) {
+        Ok(text) => Ok(text == node.to_string().as_bytes()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }

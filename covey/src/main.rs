@@ -137,7 +137,7 @@ async fn cancel_on_signal(shutdown: CancellationToken) {
 /// Prints the error that ends the program, even if logging does not work.
 fn fail(error: &anyhow::Error) -> ExitCode {
     logging::print_line(&format!("covey: {}\n", with_causes(error)));
-    ExitCode::FAILURE
+    error.downcast_ref::<covey_broker::Error>().map_or(ExitCode::FAILURE, |error| error.exit_code().into())
 }
 
 /// Returns the text of an error, followed by those causes that it does not contain. Errors that are logged by their text

@@ -127,7 +127,10 @@ pub mod reason {
     pub const POD_NOT_CREATED: &str = "PodNotCreated";
     /// The volume of a node was lost together with its machine.
     pub const VOLUME_LOST: &str = "VolumeLost";
+    /// The volume of a node holds an older copy of its data.
     pub const DISK_ROLLED_BACK: &str = "DiskRolledBack";
+    /// The log or the state store on the volume of a node is damaged.
+    pub const DISK_DAMAGED: &str = "DiskDamaged";
     /// Every volume has the size of the spec.
     pub const SIZE_REACHED: &str = "SizeReached";
     /// Volumes are being enlarged. The message says what that waits for.

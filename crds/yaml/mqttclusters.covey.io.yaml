@@ -2086,7 +2086,7 @@ spec:
                     type: string
                   replaceLostVolume:
                     default: Manual
-                    description: "What happens when the volume of a node is lost together with its machine, as a local volume is. Manual, the default: condition Degraded has the commands. Auto: the operator deletes the claim and the pod once all other nodes are ready and have all data, and the node joins with an empty volume."
+                    description: "What happens when the volume of a node is damaged, holds an older copy of its data, or is a local volume whose machine is gone. Manual, the default: condition Degraded has the commands. Auto: the operator deletes the claim and the pod once all other nodes are ready and have all data, and the node joins with an empty volume."
                     enum:
                     - Manual
                     - Auto

@@ -95,6 +95,10 @@ pub const JWT_SECRET: &str = "secret";
 pub const OUTDATED_DISK: &str = "the disk of this node is outdated";
 /// Exit code of that broker. The log alone proves nothing, because clients choose texts in it.
 pub const EXIT_OUTDATED_DISK: i32 = 3;
+/// First words of the error of a broker whose log or state store is damaged. The id of the disk's cluster follows.
+pub const DAMAGED_DISK: &str = "damaged disk of cluster";
+/// Exit code of that broker.
+pub const EXIT_DAMAGED_DISK: u8 = 4;
 
 /// DNS name in the certificate of every broker, which peers verify.
 pub const PEER_TLS_NAME: &str = "broker.covey.internal";

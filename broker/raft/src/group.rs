@@ -163,7 +163,7 @@ impl Group {
         let store = Arc::new(store);
         let serves_reads = machine.serves_reads();
         let opened = Driver::open(id, machine, Arc::clone(&store), &log, Arc::clone(&parts.context));
-        let (driver, progress) = opened.map_err(|error| failed(chain(&error)))?;
+        let (driver, progress) = opened.map_err(|source| StartError::Load { group: id, source })?;
         // After `Driver::open`, which refuses a state that is behind the purged entries.
         let applied = store.applied().last;
         log.align_with(applied).await.map_err(|error| failed(chain(&error)))?;

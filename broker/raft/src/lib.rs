@@ -152,6 +152,8 @@ impl RaftGroups {
             let Options { node, dir, log, timing, tuning, storage, channels, machines, fatal, supervisor, shutdown } =
                 options;
             let stop = shutdown.child_token();
+            // If a group fails to start, the end of the earlier ones is not fatal: that would hide the error.
+            let stop_on_error = stop.clone().drop_guard();
             let (loaded, stopping) = (AtomicBool::new(false), AtomicBool::new(false));
             let turns = turns::Turns::new();
             let shared = Arc::new(NodeContext { node, channels, fatal, stop: stop.clone(), loaded, stopping, turns });
@@ -183,6 +185,7 @@ impl RaftGroups {
             tracker.spawn(supervisor.clone().lasting("heartbeats", stop.clone(), heartbeats));
             let upkeep = upkeep::run(all, Volume { log, dir, storage }, tuning, Arc::clone(&shared));
             tracker.spawn(supervisor.lasting("log upkeep", stop, upkeep));
+            stop_on_error.disarm();
             let closed = tokio::sync::Mutex::new(closed);
             let inner = Inner { shared, groups: RwLock::new(groups), tracker, closed };
             Ok(Self { inner: Arc::new(inner) })

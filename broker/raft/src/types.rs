@@ -150,6 +150,11 @@ impl StoreError {
         let path = path.to_owned();
         move |source| Self::File { action, path, source }
     }
+
+    /// Returns the error for a damaged file. `problem` follows its name, as in "is missing".
+    pub(super) fn lost(path: &Path, problem: &str) -> Self {
+        Self::Lost(format!("{} {problem}", path.display()))
+    }
 }
 
 impl From<lsm_tree::Error> for StoreError {
@@ -247,7 +252,10 @@ pub enum StartError {
     /// The state store could not be opened.
     #[error("failed to open the state store in {path}")]
     Open { path: PathBuf, source: StoreError },
-    /// State or log of a group could not be read, or openraft did not start.
+    /// The rows of a group could not be loaded.
+    #[error("failed to load group {group}")]
+    Load { group: GroupId, source: StoreError },
+    /// The log of a group could not be read, or openraft did not start.
     #[error("failed to start group {group}: {reason}")]
     Group { group: GroupId, reason: String },
     /// Heartbeat interval and election timeouts do not fit together.

@@ -8,10 +8,11 @@ use std::path::Path;
 use covey_contract::access::{Changes, Document, Error, FORMAT, INDEX_KEY, Index};
 use covey_contract::proto::AccessChanges;
 use serde::Deserialize;
+use tracing::warn;
 
 use super::users::Users;
 
-/// File name of the copy of the last enforced document.
+/// File name of the copy of the last enforced document. It has two lines: the JSON, and its checksum.
 const COPY: &str = "access.json";
 /// The symlink by which a kubelet replaces all keys of a mounted Secret at once.
 const KUBELET_LINK: &str = "..data";
@@ -90,12 +91,36 @@ fn read(folder: &Path, key: &str) -> Option<Vec<u8>> {
     fs::read(folder.join(key)).ok()
 }
 
-/// Reads the copy on the data disk; `None` if there is none.
-pub(super) fn read_copy(data: &Path) -> Option<Candidate> {
-    fs::read(data.join(COPY)).ok().map(|json| Candidate::parse(&json))
+/// Whether the document is written to the data disk once it is enforced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keep {
+    Yes,
+    No,
+}
+
+/// Reads the copy on the data disk; `None` if there is none, or if it does not match its checksum. The copy of an earlier version
+/// has no checksum, and has to be written again.
+pub(super) fn read_copy(data: &Path) -> Option<(Candidate, Keep)> {
+    let content = fs::read(data.join(COPY)).ok()?;
+    let Some(end) = content.iter().position(|byte| *byte == b'\n') else {
+        return Some((Candidate::parse(&content), Keep::Yes));
+    };
+    let (json, rest) = content.split_at(end);
+    if rest != checksum_line(json).as_bytes() {
+        warn!(file = COPY, "the saved access document is damaged and is ignored; check the volume");
+        return None;
+    }
+    Some((Candidate::parse(json), Keep::No))
 }
 
 /// Replaces the copy on the data disk atomically: after a crash either the old or the new one is there.
 pub(super) fn write_copy(data: &Path, document: &Document) -> io::Result<()> {
-    covey_log::fs::replace(&data.join(COPY), &document.to_json(), 0o600)
+    let mut content = document.to_json();
+    content.extend(checksum_line(&content).into_bytes());
+    covey_log::fs::replace(&data.join(COPY), &content, 0o600)
+}
+
+/// Returns the text that follows the JSON in the copy: its CRC-32C in decimal, which tools such as `jq` read as another value.
+fn checksum_line(json: &[u8]) -> String {
+    format!("\n{}\n", crc32c::crc32c(json))
 }

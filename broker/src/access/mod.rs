@@ -67,7 +67,7 @@ pub use self::scram::Exchange;
 pub use self::users::Principal;
 
 use self::bans::Bans;
-use self::candidate::{Candidate, Mount};
+use self::candidate::{Candidate, Keep, Mount};
 use self::http::Http;
 use self::jwt::Jwt;
 use self::sql::Sql;
@@ -227,8 +227,8 @@ impl Access {
         };
         let access = Self { inner: Arc::new(inner), accepted: Credentials::ALL.into() };
         let mut loading = access.inner.loading.lock();
-        if let Some(candidate) = candidate::read_copy(&access.inner.options.data) {
-            access.inner.consider(&mut loading, candidate, Keep::No);
+        if let Some((candidate, keep)) = candidate::read_copy(&access.inner.options.data) {
+            access.inner.consider(&mut loading, candidate, keep);
         }
         access.inner.look_at_mount(&mut loading);
         access.inner.look_at_bans(&mut loading);
@@ -368,13 +368,6 @@ impl Access {
         };
         present.filter(|principal| principal.may_take(client_id))
     }
-}
-
-/// Whether the document is written to the data disk once it is enforced.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Keep {
-    Yes,
-    No,
 }
 
 impl Inner {

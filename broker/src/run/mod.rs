@@ -5,6 +5,7 @@
 //!  shutdown: not ready -> clients drained -> leaderships transferred -> everything stops; the node stays a member
 //! ```
 
+mod error;
 mod hung_disk;
 
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use covey_codec::MqttStr;
 use covey_contract::config::{Config, Credentials};
 use covey_contract::proto::inspect_server::InspectServer;
-use covey_log::marker::{self, Claimed, Directory, Expected, Fresh};
+use covey_log::marker::{Claimed, Directory, Expected, Fresh};
 use covey_log::segment::{self, Expect, Log};
 use covey_log::spare;
 use covey_mqtt::connection::{Context, Drain, Limits};
@@ -22,8 +23,8 @@ use covey_mqtt::listener::Listener;
 use covey_mqtt::scheduler::Class;
 use covey_mqtt::session::Sessions as _;
 use covey_node::{self as node, Identity, Membership, Node, StartOptions};
-use covey_peer::{self as peer, Pool, Tls, TlsError};
-use covey_raft::{StartError, Tuning};
+use covey_peer::{self as peer, Pool, Tls};
+use covey_raft::Tuning;
 use covey_supervise::{Supervisor, count_panics};
 use covey_types::Ordinal;
 use futures::future::BoxFuture;
@@ -45,6 +46,8 @@ use crate::recovery;
 use crate::sampling::Sampling;
 use crate::sys;
 
+pub use self::error::Error;
+
 /// Parameters of [`run`].
 #[derive(Debug)]
 pub struct Options {
@@ -54,33 +57,6 @@ pub struct Options {
     pub name: String,
     /// Commit that the program was built from, for the build info metric.
     pub commit: String,
-}
-
-/// Error that keeps a broker from starting.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error("node name {0:?} does not end in its ordinal (as in prod-0)")]
-    Name(String),
-    #[error("cluster id {0:?} in the configuration is not a UUID")]
-    ClusterId(String),
-    #[error(transparent)]
-    Disk(#[from] marker::Error),
-    #[error(transparent)]
-    Log(#[from] segment::OpenError),
-    #[error("failed to load the peer certificate")]
-    Tls(#[from] TlsError),
-    #[error("failed to start the Raft groups")]
-    Groups(#[from] StartError),
-    #[error("failed to recover the cluster")]
-    Recovery(#[source] std::io::Error),
-    #[error("failed to open the data directory")]
-    Opening(#[source] tokio::task::JoinError),
-    #[error("failed to register metrics")]
-    Metrics(#[from] prometheus::Error),
-    #[error("failed to listen on {address}")]
-    Listen { address: SocketAddr, source: std::io::Error },
-    #[error("listen address {0:?} in the configuration is not an IP address")]
-    Bind(String),
 }
 
 /// Parts that run before the disk is opened, which may take minutes.
@@ -220,8 +196,9 @@ struct NodeParts {
 /// answering probes.
 async fn open_node_blocking(options: NodeOptions) -> Result<NodeParts, Error> {
     let runtime = tokio::runtime::Handle::current();
+    let cluster = if let Directory::Existing(disk) = &options.directory { disk.cluster_id() } else { None };
     let opening = tokio::task::spawn_blocking(move || runtime.block_on(open_node(options)));
-    opening.await.map_err(Error::Opening)?
+    opening.await.map_err(Error::Opening)?.map_err(|error| error.on_disk_of(cluster))
 }
 
 /// Opens the disk and starts the node on it.

@@ -138,7 +138,7 @@ alerts:
       prod-1   0/1     Running   3 (40s ago)   41d   10.244.3.17   node3
   - step: 2
     prints: |-
-      covey: failed to open the log: /var/lib/covey/log/... is damaged at byte 81920: ...; nothing was changed. This disk counts as ...
+      covey: damaged disk of cluster ...: failed to open the log: /var/lib/covey/log/... is damaged at byte 81920: ...; nothing was changed. This disk counts as ...
 - name: MqttBrokerRestarting
   group: availability
   severity: warning

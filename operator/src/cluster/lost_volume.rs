@@ -1,8 +1,9 @@
 //! Finds volumes that a node cannot go on with, and says what to do about them.
 //!
-//! A volume may be lost together with its machine: the claim stays bound, and no other machine fits the pod. Or it holds an
-//! older copy of the node's data, because somebody restored it: then the other brokers refuse the node. Only a volume that names the host names of its machines counts, as a local volume does. A volume of a zone is not lost
-//! when the zone has no machines for a while.
+//! - A volume is damaged: its broker refuses it.
+//! - It holds an older copy of the node's data, because somebody restored it: the other brokers refuse the node.
+//! - It is lost together with its machine: the claim stays bound, and no other machine fits the pod. Only a volume that names the
+//!   host names of its machines counts, as a local volume does. A volume of a zone is not lost when the zone has no machines for a while.
 
 use std::collections::BTreeSet;
 
@@ -27,8 +28,10 @@ pub(crate) async fn loss_of(
     claim: &PersistentVolumeClaim,
 ) -> Result<Option<Problem>, kube::Error> {
     let problem = node.problem.as_ref();
-    if let Some(problem) = problem.filter(|problem| problem.cause == Cause::DiskRolledBack) {
-        return Ok(Some(problem.clone()));
+    if let Some(problem) = problem.filter(|problem| problem.blames_volume()) {
+        // The status of a pod lags. A broker that answers has accepted its disk, which somebody may have repaired.
+        let is_repaired = problem.cause == Cause::DiskDamaged && node.report.is_some();
+        return Ok((!is_repaired).then(|| problem.clone()));
     }
     if !node.is_unscheduled() {
         return Ok(None);
@@ -67,6 +70,27 @@ fn hosts(volume: &PersistentVolume) -> BTreeSet<&str> {
         all.extend(named.values.iter().flatten().map(String::as_str));
     }
     all
+}
+
+/// Returns why the volume of a node is kept even if the other nodes have all data, and what to do instead. `None` if it is not.
+pub(crate) fn why_kept(
+    problem: &Problem,
+    node: &Node,
+    nodes: &[Node],
+    cluster_id: Option<&str>,
+) -> Option<&'static str> {
+    if cluster_id.is_some_and(|id| problem.is_of_foreign_disk(id)) {
+        return Some("that is another cluster, so give the node its own claim");
+    }
+    if nodes.len() == 1 {
+        return Some("no other node has its data, so keep the claim, or restore the volume from a backup");
+    }
+    // An image that takes sound disks for damaged would cost each node its volume in turn.
+    let revisions = || nodes.iter().filter_map(|other| Some(&other.pod.as_ref()?.revision));
+    let own = &node.pod.as_ref()?.revision;
+    let is_first = revisions().count() > 1 && revisions().filter(|revision| *revision == own).count() == 1;
+    (problem.cause == Cause::DiskDamaged && is_first)
+        .then_some("no other node runs its template, which may be at fault, so take the rollout back first")
 }
 
 /// Returns what happens to the claim of a node that needs another volume, or what a person has to do. `can_spare` is true if
@@ -115,6 +139,16 @@ mod tests {
         assert_eq!(hosts(&volume(&json!([zone]))), BTreeSet::new());
         assert_eq!(hosts(&volume(&json!([local, zone]))), BTreeSet::new(), "any machine of the zone can mount it");
         assert_eq!(hosts(&PersistentVolume::default()), BTreeSet::new());
+    }
+
+    #[test]
+    fn a_single_node_is_not_told_to_wait_for_others() {
+        let problem = Problem { cause: Cause::VolumeLost, message: String::new() };
+        let nodes = super::super::nodes::from_pods("a", 3, &[]);
+        assert!(
+            why_kept(&problem, &nodes[0], &nodes[..1], Some("c1")).is_some_and(|why| why.starts_with("no other node"))
+        );
+        assert_eq!(why_kept(&problem, &nodes[0], &nodes, Some("c1")), None);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!
 //! The message of a container that has ended is the end of its log. Clients choose texts in it, so a text alone decides no cause.
 
-use covey_contract::names::{EXIT_OUTDATED_DISK, OUTDATED_DISK};
+use covey_contract::names::{DAMAGED_DISK, EXIT_DAMAGED_DISK, EXIT_OUTDATED_DISK, OUTDATED_DISK};
 use covey_crds::condition::reason;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated, ContainerStatus, Event, Pod};
@@ -46,6 +46,8 @@ pub enum Cause {
     VolumeLost,
     /// The volume holds an older copy of the node's data, and the other brokers refuse it.
     DiskRolledBack,
+    /// The log or the state store on the volume is damaged, and the broker refuses it.
+    DiskDamaged,
     /// The broker runs for a former cluster of the same name, whose pods were left behind.
     FormerCluster,
     /// The StatefulSet controller cannot create the pod: an admission rule, an invalid template.
@@ -66,6 +68,7 @@ impl Cause {
             Self::Unschedulable => reason::UNSCHEDULABLE,
             Self::VolumeLost => reason::VOLUME_LOST,
             Self::DiskRolledBack => reason::DISK_ROLLED_BACK,
+            Self::DiskDamaged => reason::DISK_DAMAGED,
             Self::FormerCluster => reason::OPERATOR_CANNOT_REACH_NODES,
             Self::NotCreated | Self::OverQuota => reason::POD_NOT_CREATED,
         }
@@ -93,7 +96,12 @@ impl Problem {
 
     /// Returns whether the node needs another volume, whatever its template is.
     pub fn blames_volume(&self) -> bool {
-        matches!(self.cause, Cause::VolumeLost | Cause::DiskRolledBack)
+        matches!(self.cause, Cause::VolumeLost | Cause::DiskRolledBack | Cause::DiskDamaged)
+    }
+
+    /// Returns whether the disk is damaged and names another cluster id than this one. Its broker cannot tell that.
+    pub fn is_of_foreign_disk(&self, cluster_id: &str) -> bool {
+        self.cause == Cause::DiskDamaged && !self.message.starts_with(&format!("has a {DAMAGED_DISK} {cluster_id}:"))
     }
 }
 
@@ -113,7 +121,7 @@ pub fn of_pod(pod: &Pod) -> Option<Problem> {
         return Some(Problem { cause: Cause::Unschedulable, message: format!("cannot be scheduled: {why}") });
     }
     let broker = broker?;
-    outdated_disk(broker).or_else(|| of_container(broker)).or_else(|| {
+    refused_disk(broker).or_else(|| of_container(broker)).or_else(|| {
         let first = status.init_container_statuses.as_deref().unwrap_or_default();
         first.iter().chain(containers).filter(|container| container.name != BROKER).find_map(of_other)
     })
@@ -180,10 +188,22 @@ fn unknown_field(ended: &ContainerStateTerminated) -> Option<String> {
     Some(quote(field.split_once('`')?.0))
 }
 
-/// Returns the problem of a broker that ended because the others refuse its disk. While it runs again it may have another one.
-fn outdated_disk(broker: &ContainerStatus) -> Option<Problem> {
+/// Returns the problem of a broker that ended because of its disk. While it runs again it may have another one.
+fn refused_disk(broker: &ContainerStatus) -> Option<Problem> {
     let state = broker.state.as_ref().filter(|state| state.running.is_none())?;
     let ended = state.terminated.as_ref().or_else(|| broker.last_state.as_ref()?.terminated.as_ref())?;
+    outdated_disk(ended).or_else(|| damaged_disk(ended))
+}
+
+fn damaged_disk(ended: &ContainerStateTerminated) -> Option<Problem> {
+    let log = ended.message.as_deref().filter(|_| ended.exit_code == i32::from(EXIT_DAMAGED_DISK))?;
+    let error = log.lines().rev().find_map(|line| line.strip_prefix("covey: ")?.strip_prefix(DAMAGED_DISK))?;
+    // The next sentence is the advice for a broker without an operator.
+    let what = quote(error.split(". ").next()?);
+    Some(Problem { cause: Cause::DiskDamaged, message: format!("has a {DAMAGED_DISK} {what}") })
+}
+
+fn outdated_disk(ended: &ContainerStateTerminated) -> Option<Problem> {
     let (_, how) =
         ended.message.as_deref().filter(|_| ended.exit_code == EXIT_OUTDATED_DISK)?.rsplit_once(OUTDATED_DISK)?;
     // The field of a log line ends with a quotation mark.
@@ -331,6 +351,20 @@ mod tests {
         }
         let again = container(json!({"running": {}}), last, 1).unwrap();
         assert_eq!(again.cause, Cause::Restarted, "the right disk may have been put back");
+    }
+
+    #[test]
+    fn a_disk_is_damaged_only_by_the_exit_code_and_the_error_of_a_broker() {
+        let problem = |code: u8, message: &str| {
+            let last = json!({"terminated": {"exitCode": code, "message": message}});
+            container(json!({"waiting": {"reason": "CrashLoopBackOff"}}), last, 1).unwrap()
+        };
+        let log =
+            "one\ncovey: damaged disk of cluster c1: 1.seg is missing. This disk counts as lost: move it aside\ntwo\n";
+        let message = "has a damaged disk of cluster c1: 1.seg is missing".to_owned();
+        assert_eq!(problem(EXIT_DAMAGED_DISK, log), Problem { cause: Cause::DiskDamaged, message });
+        assert_eq!(problem(1, log).cause, Cause::CrashLoop);
+        assert_eq!(problem(EXIT_DAMAGED_DISK, "the error of another program").cause, Cause::CrashLoop);
     }
 
     #[test]

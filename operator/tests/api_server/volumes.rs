@@ -1,6 +1,7 @@
-//! Volumes that grow, that are lost with their machine, and that nodes leave behind. Where no controllers of Kubernetes
+//! Volumes that grow, that are damaged or lost, and that nodes leave behind. Where no controllers of Kubernetes
 //! run, the tests act for them: they bind and enlarge claims, collect garbage, and schedule no pod.
 
+use covey_contract::names::{DAMAGED_DISK, EXIT_DAMAGED_DISK};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Node as Machine, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -225,6 +226,64 @@ async fn a_volume_that_is_lost_with_its_machine_is_replaced_only_while_the_other
     let claim = claims(client).get_opt("data-prod-1").await.unwrap();
     assert!(claim.is_none_or(|claim| claim.metadata.deletion_timestamp.is_some()), "the claim is kept");
     assert!(pods(client).get_opt("prod-1").await.unwrap().is_none(), "the pod is kept");
+}
+
+async fn set_revision(client: &Client, name: &str, revision: &str) {
+    let label = Patch::Merge(json!({"metadata": {"labels": {"controller-revision-hash": revision}}}));
+    pods(client).patch(name, &PatchParams::default(), &label).await.unwrap();
+}
+
+/// Gives a pod the status of a broker that refuses its disk.
+async fn refuse_disk(client: &Client, name: &str, cluster_id: &str) {
+    let ended = json!({"exitCode": EXIT_DAMAGED_DISK, "message": format!("covey: {DAMAGED_DISK} {cluster_id}: 1.seg")});
+    let broker = json!({
+        "name": "broker", "image": "none", "imageID": "", "ready": false, "restartCount": 1,
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": ended}
+    });
+    let status =
+        json!({"status": {"conditions": [{"type": "Ready", "status": "False"}], "containerStatuses": [broker]}});
+    pods(client).patch_status(name, &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_damaged_volume_is_replaced_only_if_it_is_ours_and_the_others_have_all_data() {
+    let server = started().await;
+    let client = &server.client;
+    create_cluster(client, json!({"replicas": 3, "storage": {"replaceLostVolume": "Auto"}})).await;
+    let context = context(client);
+    pass(&context).await;
+    let [first, damaged, _third] =
+        [broker::start(client, 0, "").await, broker::start(client, 1, "").await, broker::start(client, 2, "").await];
+    for _ in 0..3 {
+        pass(&context).await;
+    }
+    let own = clusters(client).get("prod").await.unwrap().status.unwrap().cluster_id.unwrap();
+    bound_claim(client, 1, "disk-1").await;
+    let is_kept = async || {
+        // Without the connections of earlier passes, on which a dropped node still answers.
+        pass_of_another(client).await;
+        let claim = claims(client).get_opt("data-prod-1").await.unwrap();
+        claim.is_some_and(|claim| claim.metadata.deletion_timestamp.is_none())
+    };
+    refuse_disk(client, "prod-1", &own).await;
+    assert!(is_kept().await, "its broker answers");
+
+    drop(damaged);
+    refuse_disk(client, "prod-1", "other").await;
+    assert!(is_kept().await, "it is the disk of another cluster");
+    let degraded = condition(client, "Degraded").await;
+    assert_eq!(degraded.reason, "DiskDamaged");
+    assert!(degraded.message.ends_with("give the node its own claim"), "{}", degraded.message);
+
+    refuse_disk(client, "prod-1", &own).await;
+    set_revision(client, "prod-1", "new").await;
+    assert!(is_kept().await, "a new image may be at fault");
+    set_revision(client, "prod-2", "new").await;
+    first.state.lock().peers.lock().unseen_groups = 1;
+    assert!(is_kept().await, "it has the only copy of a shard");
+    first.state.lock().peers.lock().unseen_groups = 0;
+    assert!(!is_kept().await);
 }
 
 #[tokio::test]

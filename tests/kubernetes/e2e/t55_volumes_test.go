@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -13,7 +14,7 @@ import (
 	"time"
 )
 
-// TestVolumes loses and enlarges volumes of a running cluster, and restores one from an old copy. It repairs the cluster
+// TestVolumes loses, damages and enlarges volumes of a running cluster, and restores one from an old copy. It repairs the cluster
 // with the commands of docs/recovery.md or of the condition. No acknowledged job may be lost.
 func TestVolumes(t *testing.T) {
 	onOwnCluster(t)
@@ -33,6 +34,19 @@ func TestVolumes(t *testing.T) {
 		message := s.explains("Degraded", "DiskRolledBack", "kubectl delete pvc")
 		s.Log(message)
 		s.must(s.shell(regexp.MustCompile(`kubectl delete pvc .* && kubectl delete pod \S+ -n \S+`).FindString(message)))
+		s.script("wipe", s.volume(pod))
+		s.settles()
+		story.end()
+	})
+	s.Run("one is damaged, and the operator replaces it", func(s *scenario) {
+		story := s.story("damaged", 750, 50, worker, dispatcher)
+		story.published(100)
+		pod := s.pods()[0]
+		s.damageLog(pod)
+		s.Log(s.explains("Degraded", "DiskDamaged", "kubectl delete pvc"))
+		s.patch(`{"spec": {"storage": {"replaceLostVolume": "Auto"}}}`)
+		s.kubectl("wait", "pv/"+s.volume(pod), "--for=jsonpath={.status.phase}=Released", "--timeout=1m")
+		s.patch(`{"spec": {"storage": {"replaceLostVolume": "Manual"}}}`)
 		s.script("wipe", s.volume(pod))
 		s.settles()
 		story.end()
@@ -179,6 +193,26 @@ func (s *scenario) restoreVolume(pod object, copied string) {
 		}
 		s.must(exec.Command("rm", append([]string{"-r"}, found...)...))
 		s.must(exec.Command("cp", "-a", copied+"/.", directory))
+	})
+}
+
+// damageLog flips a bit in the header of a segment of a running pod. The broker is killed and starts on that log.
+func (s *scenario) damageLog(pod object) {
+	s.Helper()
+	directory := s.directory(pod)
+	s.stopped(pod, syscall.SIGKILL, func() {
+		segments, err := filepath.Glob(directory + "/log/*.seg")
+		if err != nil || len(segments) == 0 {
+			s.Fatalf("%s has no segment: %v", directory, err)
+		}
+		content, err := os.ReadFile(segments[0])
+		if err != nil {
+			s.Fatal(err)
+		}
+		content[0] ^= 1
+		if err := os.WriteFile(segments[0], content, 0); err != nil {
+			s.Fatal(err)
+		}
 	})
 }
 

@@ -321,6 +321,11 @@ impl Directory {
 }
 
 impl Existing {
+    /// Returns the cluster that the marker names; `None` if the node has not formed or joined one.
+    pub fn cluster_id(&self) -> Option<Uuid> {
+        self.marker.cluster_id
+    }
+
     /// Raises the incarnation. It is durable when this returns.
     ///
     /// Called after the log was opened, so that a directory with a refused log is not changed.

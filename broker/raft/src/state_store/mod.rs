@@ -20,9 +20,9 @@ mod stored_row;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod verify;
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -116,11 +116,14 @@ impl StateStore {
 }
 
 fn read_generation(path: &Path) -> Result<u64, StoreError> {
-    match fs::read_to_string(path) {
-        Ok(text) => text.parse().map_err(|_| StoreError::Lost(format!("{} has no number", path.display()))),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
-        Err(error) => Err(StoreError::file("read", path)(error)),
-    }
+    let Some(content) = verify::read(path)? else { return Ok(0) };
+    String::from_utf8_lossy(&content).parse().map_err(|_| StoreError::lost(path, "has no number"))
+}
+
+/// Returns `g3` for the name `g3-7`; `None` for a name that is not that of a generation.
+fn group_of_generation(name: &str) -> Option<&str> {
+    let (group, generation) = name.split_once('-')?;
+    (group.strip_prefix('g')?.parse::<u16>().is_ok() && generation.parse::<u64>().is_ok()).then_some(group)
 }
 
 /// Removes what an interrupted transfer or installation of a snapshot has left in a data directory whose groups do not run. That may
@@ -137,9 +140,14 @@ pub fn remove_abandoned_snapshots(data: &Path) -> Result<(), StoreError> {
     sync_dir(&dir).map_err(StoreError::file("fsync", &dir))?;
     for entry in fs::read_dir(&dir).map_err(StoreError::file("read", &dir))? {
         let entry = entry.map_err(StoreError::file("read", &dir))?;
-        if let Some((group, generation)) = entry.file_name().to_string_lossy().split_once('-')
-            && generation != read_generation(&dir.join(group))?.to_string()
-        {
+        let name = entry.file_name();
+        let Some(group) = name.to_str().and_then(group_of_generation) else { continue };
+        let current = dir.join(format!("{group}-{}", read_generation(&dir.join(group))?));
+        // The number has no checksum, so this entry may be the real current generation.
+        if !current.try_exists().map_err(StoreError::file("read", &current))? {
+            return Err(StoreError::lost(&current, "is missing"));
+        }
+        if entry.path() != current {
             fs::remove_dir_all(entry.path()).map_err(StoreError::file("remove", &entry.path()))?;
         }
     }

@@ -10,18 +10,17 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use lsm_tree::compaction::Leveled;
+use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{
     AbstractTree as _, AnyTree, Config, DescriptorTable, Guard, KvPair, SeqNo, SequenceNumberCounter, Table,
 };
 use parking_lot::Mutex;
 
 use super::room::{RoomGuard, VolumeNearlyFull};
-use super::{Applied, StateStore, stored_row};
+use super::{Applied, StateStore, stored_row, verify};
 use crate::raft::{decode, encode};
 use crate::types::StoreError;
 
-/// Directory in which the tree keeps its tables.
-const TABLES_DIR: &str = "tables";
 /// Key of the applied position. It is below the keys of all rows.
 const APPLIED: &[u8] = &[0];
 /// Sequence number for reads and compactions: only the newest version of a row counts.
@@ -77,7 +76,7 @@ impl Tables {
         let files = Arc::new(DescriptorTable::new(OPEN_FILES));
         let config = config.use_cache(store.cache.clone()).use_descriptor_table(Some(files));
         let guard = Arc::new(RoomGuard::new(store.room.clone()));
-        let tree = config.with_compaction_filter_factory(Some(guard.clone())).open()?;
+        let tree = verify::open(&dir, config.with_compaction_filter_factory(Some(guard.clone())))?;
         next.set(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
         let applied = Mutex::new(read_applied(&tree)?);
         let (is_current, (compacting, ingesting, has_failed)) = (AtomicBool::new(is_current), Default::default());
@@ -234,7 +233,7 @@ impl Tables {
         let written: BTreeSet<_> =
             self.tree.current_version().iter_tables().map(|table| table.id().to_string()).collect();
         for name in self.files()?.difference(&before).filter(|name| !written.contains(*name)) {
-            let path = self.dir.join(TABLES_DIR).join(name);
+            let path = self.dir.join(TABLES_FOLDER).join(name);
             std::fs::remove_file(&path).map_err(StoreError::file("remove", &path))?;
         }
         Err(StoreError::NoRoomToCompact)
@@ -242,7 +241,7 @@ impl Tables {
 
     /// Returns the names of the files of all tables, which are their ids.
     fn files(&self) -> Result<BTreeSet<String>, StoreError> {
-        let dir = self.dir.join(TABLES_DIR);
+        let dir = self.dir.join(TABLES_FOLDER);
         let name = |entry: std::io::Result<std::fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
         std::fs::read_dir(&dir).and_then(|entries| entries.map(name).collect()).map_err(StoreError::file("read", &dir))
     }

@@ -1,5 +1,6 @@
 //! Documents from every source, and clients that are admitted or refused for every reason.
 
+mod copy;
 mod counts;
 pub(super) mod injection;
 
@@ -463,21 +464,4 @@ async fn half_a_secret_waits_for_the_rest() {
     std::fs::write(disk.mount.path().join("..2/users-0.json"), part).unwrap();
     access.inner.look_at_mount(&mut access.inner.loading.lock());
     assert_eq!(access.status().revision, 2);
-}
-
-#[tokio::test]
-async fn a_torn_copy_does_not_keep_the_broker_from_starting() {
-    let disk = Disk::new();
-    std::fs::write(disk.data.path().join("access.json"), br#"{"format":1,"revision":7,"us"#).unwrap();
-    disk.mount(&ann(3));
-    let access = disk.open();
-    assert_eq!(access.status().revision, 3);
-    let files: Vec<_> = std::fs::read_dir(disk.data.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
-    assert_eq!(files, ["access.json"], "the copy is replaced and no temporary file is left");
-    assert!(is_private(&disk.data.path().join("access.json")));
-}
-
-fn is_private(path: &Path) -> bool {
-    use std::os::unix::fs::PermissionsExt as _;
-    path.metadata().unwrap().permissions().mode() & 0o777 == 0o600
 }

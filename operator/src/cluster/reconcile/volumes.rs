@@ -93,12 +93,13 @@ impl Pass<'_> {
         apply::apply_stateful_set(self.context, wanted, live, recorded).await.map(Some)
     }
 
-    /// Says what to do about volumes that were lost with their machine or hold an older copy of the data, and replaces the
+    /// Says what to do about volumes that are damaged, outdated or lost with their machine, and replaces the
     /// first of them if the spec allows it and the other nodes have all data.
     pub(super) async fn replace_lost_volume(&self, nodes: &mut [Node]) {
         let Ok(cluster) = &self.validated else { return };
         let policy = cluster.storage.replace_lost;
         let mut may_replace = policy == ReplaceLostVolume::Auto && self.not_applied_because().is_none();
+        let cluster_id = self.inputs.cluster.status.as_ref().and_then(|status| status.cluster_id.as_deref());
         let mut problems = BTreeMap::new();
         for node in nodes.iter() {
             let Some(claim) = growth::claim_of(&node.name, &self.inputs.claims) else { continue };
@@ -111,7 +112,9 @@ impl Pass<'_> {
                 }
             };
             let others = nodes.iter().filter(|other| other.ordinal != node.ordinal);
-            let can_spare = form::is_formed(&self.inputs.cluster)
+            let kept = lost_volume::why_kept(&problem, node, nodes, cluster_id);
+            let can_spare = kept.is_none()
+                && form::is_formed(&self.inputs.cluster)
                 && nodes::can_spare(&nodes::members(nodes), node)
                 && nodes::lead_all(others, self.basics.groups);
             if can_spare && may_replace {
@@ -119,7 +122,10 @@ impl Pass<'_> {
                 may_replace = false;
                 self.replace_volume(claim, node, &problem).await;
             }
-            let remedy = lost_volume::remedy(claim, &node.name, problem.cause, can_spare, policy);
+            let remedy = kept.map_or_else(
+                || lost_volume::remedy(claim, &node.name, problem.cause, can_spare, policy),
+                str::to_owned,
+            );
             problems.insert(node.ordinal, Problem { message: format!("{}; {remedy}", problem.message), ..problem });
         }
         for node in nodes {

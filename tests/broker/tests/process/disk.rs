@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use covey_codec::ReasonCode;
+use covey_contract::names::EXIT_DAMAGED_DISK;
 use covey_tests::Result;
 use covey_tests::client::{Client, Options};
 use covey_tests::disk::{contents, copy, differences};
@@ -31,13 +32,13 @@ async fn stopped(folder: &super::Folder) -> Result<(PathBuf, PathBuf)> {
     Ok((config, data))
 }
 
-/// Starts a broker on a copy of `data` that `spoil` has changed. Asserts that it fails, names the file `named` and
+/// Starts a broker on a copy of `data` that `spoil` has changed. Asserts that it exits with `code`, names the file `named` and
 /// changes no file. Returns its output.
 async fn refused(
     config: &Path,
     data: &Path,
     name: &str,
-    named: &str,
+    (code, named): (u8, &str),
     spoil: impl Fn(&Path, String) -> Result<String>,
 ) -> Result<String> {
     let copied = tempfile::tempdir()?;
@@ -51,9 +52,12 @@ async fn refused(
     let before = contents(&disk)?;
     let output = run(&["broker", "--config", &changed.display().to_string(), "--name", name]).await?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success(), "the broker started: {said}");
+    assert_eq!(output.status.code(), Some(code.into()), "{said}");
     assert!(said.contains(&disk.join(named).display().to_string()), "the file is not named: {said}");
-    assert_eq!(differences(&before, &contents(&disk)?), Vec::<PathBuf>::new(), "the directory was changed");
+    let mut changed = differences(&before, &contents(&disk)?);
+    // The broker has claimed the disk and started the earlier groups when it opens the rows of one.
+    changed.retain(|path| !named.starts_with("rows") || path.starts_with(Path::new(named).with_file_name("")));
+    assert_eq!(changed, Vec::<PathBuf>::new(), "the directory was changed");
     Ok(said)
 }
 
@@ -68,15 +72,28 @@ async fn foreign_and_corrupt_disks_are_refused_and_not_touched() -> Result<()> {
         anyhow::ensure!(!line.is_empty(), "the cluster's id is not in the configuration");
         Ok(text.replace(&line, &format!("  id: {id}")))
     };
-    let said = refused(&config, &data, "prod-0", "covey.json", other).await?;
+    let said = refused(&config, &data, "prod-0", (1, "covey.json"), other).await?;
     assert!(said.contains("belongs to cluster") && said.contains("Attach this node's own volume"), "{said}");
     // Another node.
-    let said = refused(&config, &data, "prod-1", "covey.json", |_, text| Ok(text)).await?;
+    let said = refused(&config, &data, "prod-1", (1, "covey.json"), |_, text| Ok(text)).await?;
     assert!(said.contains("belongs to node") && said.contains("Attach this node's own volume"), "{said}");
     // One bit, with valid records after it.
-    let said = refused(&config, &data, "prod-0", "log", |disk, text| flip_bit(disk).map(|()| text)).await?;
+    let said =
+        refused(&config, &data, "prod-0", (EXIT_DAMAGED_DISK, "log"), |disk, text| flip_bit(disk).map(|()| text))
+            .await?;
     assert!(said.contains(".seg"), "the file is not named: {said}");
     assert!(said.contains("move"), "the next step is not named: {said}");
+    let without_log = |disk: &Path, text| Ok(std::fs::remove_dir_all(disk.join("log")).map(|()| text)?);
+    refused(&config, &data, "prod-0", (EXIT_DAMAGED_DISK, "log"), without_log).await?;
+    let emptied = |file: &'static str| move |disk: &Path, text| Ok(std::fs::write(disk.join(file), "").map(|()| text)?);
+    refused(&config, &data, "prod-0", (EXIT_DAMAGED_DISK, "rows/g3-0/current"), emptied("rows/g3-0/current")).await?;
+    // Without a valid marker the disk may be that of another cluster, so the operator must not delete it.
+    refused(&config, &data, "prod-0", (1, "covey.json"), emptied("covey.json")).await?;
+    let unmarked = |disk: &Path, text| {
+        std::fs::remove_file(disk.join("covey.json"))?;
+        flip_bit(disk).map(|()| text)
+    };
+    refused(&config, &data, "prod-0", (1, "log"), unmarked).await?;
     // The original disk is accepted, so the refusals are due to the changes.
     let config = config.display().to_string();
     let arguments = ["broker", "--config", &config, "--name", "prod-0"];

@@ -1,5 +1,7 @@
 //! Checkpoints, compaction, snapshots and restarts of one group's state.
 
+mod damage;
+
 use covey_types::{NodeId, ShardId};
 use sha2::{Digest as _, Sha256};
 
@@ -12,7 +14,11 @@ const GROUP: GroupId = GroupId::shard(ShardId::new(3));
 const MIB: usize = 1 << 20;
 
 fn open(dir: &Path) -> GroupStore {
-    StateStore::open(dir, 1000, tokio::sync::mpsc::channel(1).0).unwrap().group(GROUP).unwrap()
+    try_open(dir).unwrap()
+}
+
+fn try_open(dir: &Path) -> Result<GroupStore, StoreError> {
+    StateStore::open(dir, 1000, tokio::sync::mpsc::channel(1).0)?.group(GROUP)
 }
 
 fn applied(index: u64) -> Applied {
