@@ -6,12 +6,15 @@
 //!
 //! Meta has its own rule, because a node that cannot call its leader loses its lease.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 
 use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId};
-use futures::future::{join_all, join3};
+use futures::StreamExt as _;
+use futures::future::join3;
+use futures::stream::FuturesUnordered;
 use tracing::{debug, info};
 
 use super::{Membership, voters_of};
@@ -103,22 +106,53 @@ impl Membership {
 
     /// Hands the shards and the retained group over when there is a [`Reason`] and a successor.
     async fn watch_other_groups(&self) {
-        let led = || self.node.groups_led().filter(|group| *group != GroupId::META);
-        let (mut successors, mut unleased) = (Successors::default(), 0_u32);
+        let (mut successors, mut unleased) = (Successors::default(), 0);
+        // The rounds go on meanwhile. A node that no other can call waits seconds for news of its successor, and the voters of
+        // another group may qualify only in the next round.
+        let (mut transfers, mut under_way) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
-            self.next_round().await;
-            unleased = if self.node.has_lease() { 0 } else { unleased.saturating_add(1) };
-            let is_due = led().next().is_some() && (self.own_reason(unleased).is_some() || self.suspects_a_cut());
-            let surveyed = if is_due { self.survey(unleased).await } else { None };
-            let Some((reason, reports)) = surveyed else {
-                successors = Successors::default();
-                continue;
+            let mut round = pin!(self.look_for_successors(&mut successors, &mut unleased));
+            let found = loop {
+                tokio::select! {
+                    biased;
+                    Some(group) = transfers.next() => under_way.remove(&group),
+                    found = &mut round => break found,
+                };
             };
-            let found = successors.after(&reports, &self.nodes_to_serve(&reports));
-            debug!(?reason, ?reports, ?found, "looked for successors");
-            let transfers: Vec<_> = led().map(|group| self.hand_over(group, &found, reason)).collect();
-            join_all(transfers).await;
+            let Some((reason, found)) = found else { continue };
+            for group in self.led_besides_meta().filter(|group| under_way.insert(*group)) {
+                let found = found.clone();
+                transfers.push(async move {
+                    self.hand_over(group, &found, reason).await;
+                    group
+                });
+            }
         }
+    }
+
+    fn led_besides_meta(&self) -> impl Iterator<Item = GroupId> {
+        self.node.groups_led().filter(|group| *group != GroupId::META)
+    }
+
+    /// Runs the next round, and returns the reason for a handover with the successors; `None` if there is no reason. `unleased`
+    /// counts the consecutive rounds without a lease.
+    async fn look_for_successors(
+        &self,
+        successors: &mut Successors,
+        unleased: &mut u32,
+    ) -> Option<(Reason, Vec<NodeId>)> {
+        self.next_round().await;
+        *unleased = if self.node.has_lease() { 0 } else { unleased.saturating_add(1) };
+        let is_due =
+            self.led_besides_meta().next().is_some() && (self.own_reason(*unleased).is_some() || self.suspects_a_cut());
+        let surveyed = if is_due { self.survey(*unleased).await } else { None };
+        let Some((reason, reports)) = surveyed else {
+            *successors = Successors::default();
+            return None;
+        };
+        let found = successors.after(&reports, &self.nodes_to_serve(&reports));
+        debug!(?reason, ?reports, ?found, "looked for successors");
+        Some((reason, found))
     }
 
     /// Returns the reason that this node knows without asking, after so many rounds without a lease.
