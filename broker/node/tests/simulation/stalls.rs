@@ -27,6 +27,8 @@ pub(crate) fn run(world: &mut World) {
         hinder_a_leader(world, fault);
     }
     hang_a_follower_of_meta(world);
+    hang_the_leader_of_meta(world);
+    delay_the_end_of_an_epoch(world);
     if world.machines.len() == 3 {
         hang_one_of_two_disks(world);
     }
@@ -84,6 +86,36 @@ fn hang_a_follower_of_meta(world: &mut World) {
     probes.start();
     let wait = probes.longest_wait(world, Duration::from_secs(9));
     assert!(wait <= PROMPT, "a SUBACK has waited {wait:?} for a disk that has been hanging for long");
+}
+
+/// It hands meta over when its own lease lapses. As a follower it then holds up the SUBACKs for another lease.
+fn hang_the_leader_of_meta(world: &mut World) {
+    let (victim, length) = (choose_a_leader(world), Duration::from_secs(25));
+    let probes = Probes::new(world, others(world, victim), Request::Subscribe, length);
+    rush(world);
+    inject(world, Fault::HungDisk, (victim, victim), now() + length);
+    probes.start();
+    let wait = probes.longest_wait(world, Duration::ZERO);
+    tracing::info!(?wait, "longest wait for the leader of meta");
+    assert!(wait <= Duration::from_secs(10), "a SUBACK has waited {wait:?} for the disk of meta's leader");
+}
+
+/// The other nodes keep their leases while the end of a dead node's epoch waits for their disks.
+fn delay_the_end_of_an_epoch(world: &mut World) {
+    world.calm_down();
+    hand_over(world, GroupId::META, 0);
+    // The end is proposed after 9 s, and a lease lasts for 3 s.
+    let until = now() + Duration::from_secs(15);
+    inject(world, Fault::Kill, (1, 1), until);
+    world.run_for(Duration::from_secs(6));
+    world.machines.iter_mut().for_each(|machine| machine.stalled_until = until);
+    while now() < until {
+        assert!(
+            others(world, 1).all(|node| world.machines[node].has_lease()),
+            "a lease has lapsed during a slow commit of meta"
+        );
+        world.run_for(PROMPT / 4);
+    }
 }
 
 /// With one node down, the leader keeps its groups: a successor would need its vote.
