@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use covey_types::GroupId;
+use covey_types::{GroupId, ShardId};
 use rand::seq::IteratorRandom as _;
 
 use crate::failover::begin_transfers;
@@ -11,7 +11,7 @@ use crate::history::{count, counted};
 use crate::probes::{Probes, Request};
 use crate::scheduler::now;
 use crate::schedules::hand_over;
-use crate::world::{ELECTIONS, World};
+use crate::world::{ELECTIONS, SHARDS, World};
 
 /// Name of the count of these schedules.
 pub(crate) const STALLS: &str = "stalls with probes";
@@ -31,6 +31,8 @@ pub(crate) fn run(world: &mut World) {
     delay_the_end_of_an_epoch(world);
     if world.machines.len() == 3 {
         hang_one_of_two_disks(world);
+    } else {
+        delay_the_successors_of_a_shard(world);
     }
     count(STALLS);
 }
@@ -129,6 +131,25 @@ fn hang_one_of_two_disks(world: &mut World) {
     world.run_for(3 * PROMPT);
     assert_eq!(led_besides_meta(world, victim), led, "a leader has resigned although no other can be elected");
     world.calm_down();
+}
+
+/// A node that no other can call hands the retained group over, and never learns the result. The voters of its shard are cut from
+/// each other at first, so they become successors a little later.
+fn delay_the_successors_of_a_shard(world: &mut World) {
+    let victim = choose_a_leader(world);
+    hand_over(world, GroupId::META, 0);
+    let node = |ordinal: usize| world.machines[ordinal].node().unwrap();
+    let Some(shard) = ShardId::all(SHARDS).map(GroupId::shard).find(|shard| node(victim).leads(*shard)) else { return };
+    let voters: Vec<_> =
+        others(world, victim).filter(|other| node(*other).groups_held().any(|group| group == shard)).collect();
+    rush(world);
+    let began = now();
+    inject(world, Fault::BlockIngress, (victim, victim), began + 2 * HANDOVER);
+    inject(world, Fault::CutPair, (voters[0], voters[1]), began + Duration::from_millis(2100));
+    world.run_until("the shards are handed over", |world| led_besides_meta(world, victim) == 0);
+    let wait = now().saturating_sub(began);
+    assert!(wait <= HANDOVER + PROMPT, "the handover of a shard has taken {wait:?}");
+    world.run_for((2 * HANDOVER + PROMPT).saturating_sub(wait));
 }
 
 /// Returns a node other than the first, after giving it all groups in which it votes.
