@@ -331,7 +331,7 @@ pub struct Storage {
     pub deletion_policy: DeletionPolicy,
     /// Whether the volume claim of a node that has left, because replicas was lowered, is kept (Retain, the default) or deleted (Delete). Its sessions have moved to other nodes before. A node that comes back on a kept volume empties it first.
     pub scale_down_policy: ScaleDownPolicy,
-    /// What happens when the volume of a node is damaged, holds an older copy of its data, or is a local volume whose machine is gone. Manual, the default: condition Degraded has the commands. Auto: the operator deletes the claim and the pod once all other nodes are ready and have all data, and the node joins with an empty volume.
+    /// Replacement policy for a damaged volume, a volume that was restored from an older copy, or a local volume whose machine is gone. Manual, the default: condition Degraded has the commands. Auto: the operator deletes the claim and the pod once all other nodes are ready and have all data, and the node joins with an empty volume.
     pub replace_lost_volume: ReplaceLostVolume,
 }
 
@@ -383,7 +383,7 @@ pub enum ScaleDownPolicy {
     Delete,
 }
 
-/// Who replaces a volume that is damaged, outdated, or lost together with its machine.
+/// Replacement policy for a damaged, outdated or lost volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ReplaceLostVolume {
     #[default]

@@ -91,7 +91,7 @@ fn read(folder: &Path, key: &str) -> Option<Vec<u8>> {
     fs::read(folder.join(key)).ok()
 }
 
-/// Whether the document is written to the data disk once it is enforced.
+/// Selects whether the broker saves a document to the data disk after it enforces it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Keep {
     Yes,

@@ -1,7 +1,10 @@
 //! Volumes that grow, that are damaged or lost, and that nodes leave behind. Where no controllers of Kubernetes
 //! run, the tests act for them: they bind and enlarge claims, collect garbage, and schedule no pod.
 
+use std::sync::Arc;
+
 use covey_contract::names::{DAMAGED_DISK, EXIT_DAMAGED_DISK};
+use covey_operator::context::Context;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Node as Machine, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -165,6 +168,18 @@ async fn set_ready(client: &Client, name: &str, ready: &str) {
     pods(client).patch_status(name, &PatchParams::default(), &status).await.unwrap();
 }
 
+/// Starts three nodes, and runs the passes that form their cluster.
+async fn form_three_nodes(client: &Client) -> (Arc<Context>, [broker::Node; 3]) {
+    let context = context(client);
+    pass(&context).await;
+    let nodes =
+        [broker::start(client, 0, "").await, broker::start(client, 1, "").await, broker::start(client, 2, "").await];
+    for _ in 0..3 {
+        pass(&context).await;
+    }
+    (context, nodes)
+}
+
 async fn create_local_volume(client: &Client) {
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
     let hosts = json!([{"key": "kubernetes.io/hostname", "operator": "In", "values": ["machine-1"]}]);
@@ -185,14 +200,7 @@ async fn a_volume_that_is_lost_with_its_machine_is_replaced_only_while_the_other
     let server = started().await;
     let client = &server.client;
     create_cluster(client, json!({"replicas": 3})).await;
-    let context = context(client);
-    pass(&context).await;
-    let nodes =
-        [broker::start(client, 0, "").await, broker::start(client, 1, "").await, broker::start(client, 2, "").await];
-    for _ in 0..3 {
-        pass(&context).await;
-    }
-    let [first, lost, _third] = nodes;
+    let (context, [first, lost, _third]) = form_three_nodes(client).await;
     drop(lost);
     create_local_volume(client).await;
     bound_claim(client, 1, "disk-1").await;
@@ -251,13 +259,7 @@ async fn a_damaged_volume_is_replaced_only_if_it_is_ours_and_the_others_have_all
     let server = started().await;
     let client = &server.client;
     create_cluster(client, json!({"replicas": 3, "storage": {"replaceLostVolume": "Auto"}})).await;
-    let context = context(client);
-    pass(&context).await;
-    let [first, damaged, _third] =
-        [broker::start(client, 0, "").await, broker::start(client, 1, "").await, broker::start(client, 2, "").await];
-    for _ in 0..3 {
-        pass(&context).await;
-    }
+    let (_, [first, damaged, _third]) = form_three_nodes(client).await;
     let own = clusters(client).get("prod").await.unwrap().status.unwrap().cluster_id.unwrap();
     bound_claim(client, 1, "disk-1").await;
     let is_kept = async || {

@@ -2086,7 +2086,7 @@ spec:
                     type: string
                   replaceLostVolume:
                     default: Manual
-                    description: "What happens when the volume of a node is damaged, holds an older copy of its data, or is a local volume whose machine is gone. Manual, the default: condition Degraded has the commands. Auto: the operator deletes the claim and the pod once all other nodes are ready and have all data, and the node joins with an empty volume."
+                    description: "Replacement policy for a damaged volume, a volume that was restored from an older copy, or a local volume whose machine is gone. Manual, the default: condition Degraded has the commands. Auto: the operator deletes the claim and the pod once all other nodes are ready and have all data, and the node joins with an empty volume."
                     enum:
                     - Manual
                     - Auto

@@ -1,11 +1,6 @@
 //! Damage to any file of a group's state is reported, or changes no row (docs/adr/0072-damaged-disks.md).
 
-use std::collections::BTreeMap;
-
 use super::*;
-
-/// Contents of the files below a directory.
-type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 #[derive(Debug, Clone, Copy)]
 enum Damage {
@@ -36,12 +31,6 @@ impl Damage {
 
 fn is_table(path: &Path) -> bool {
     path.parent().unwrap().ends_with("tables")
-}
-
-fn files(dir: &Path) -> Files {
-    let below =
-        |path: PathBuf| if path.is_dir() { files(&path) } else { [(path.clone(), fs::read(path).unwrap())].into() };
-    fs::read_dir(dir).unwrap().flat_map(|entry| below(entry.unwrap().path())).collect()
 }
 
 /// An installed snapshot in a compacted table, and two later checkpoints that replace and delete its rows.

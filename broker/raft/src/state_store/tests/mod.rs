@@ -2,6 +2,8 @@
 
 mod damage;
 
+use std::collections::BTreeMap;
+
 use covey_types::{NodeId, ShardId};
 use sha2::{Digest as _, Sha256};
 
@@ -78,10 +80,18 @@ fn noise() -> Bytes {
     (0..MIB / 32).flat_map(|number| Sha256::digest(number.to_be_bytes())).collect()
 }
 
+/// Contents of the files below a directory.
+type Files = BTreeMap<PathBuf, Vec<u8>>;
+
+fn files(dir: &Path) -> Files {
+    let below =
+        |path: PathBuf| if path.is_dir() { files(&path) } else { [(path.clone(), fs::read(path).unwrap())].into() };
+    fs::read_dir(dir).unwrap().flat_map(|entry| below(entry.unwrap().path())).collect()
+}
+
 /// Returns the bytes of all files below a directory.
 fn size(dir: &Path) -> usize {
-    let size_of = |path: PathBuf| if path.is_dir() { size(&path) } else { fs::read(path).unwrap().len() };
-    fs::read_dir(dir).unwrap().map(|entry| size_of(entry.unwrap().path())).sum()
+    files(dir).values().map(Vec::len).sum()
 }
 
 #[test]
