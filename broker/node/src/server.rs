@@ -79,7 +79,8 @@ impl Service for PeerService {
         let (replies, answers) = mpsc::unbounded_channel::<FromShard>();
         let serving = serve_shard(self.network.clone(), frames, replies);
         self.tasks.spawn("shard link", serving);
-        outgoing(answers).map(|answer| Ok(frame::encode(&answer))).boxed()
+        let answers = self.network.frames_of(answers, |answer| matches!(answer, FromShard::Qos0 { .. }));
+        answers.map(|answer| Ok(frame::encode(&answer))).boxed()
     }
 
     async fn renew(&self, request: Frame) -> Result<Frame, Status> {

@@ -134,7 +134,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let tasks = Tasks::new(supervisor, shutdown);
         let (grantor, requests) = mpsc::channel(1024);
         let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
-        let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor);
+        let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor, observer.clone());
         let node =
             Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build(pool.clone());
         spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal: fatal.clone() }, identity.clone());

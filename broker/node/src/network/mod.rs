@@ -15,12 +15,13 @@ use covey_types::{GroupId, NodeId, ShardId};
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::channel::outgoing;
+use crate::Observer;
+use crate::channel::outgoing_or;
 use crate::frame;
 use crate::lease::{Grant, Renewal, Report, Request};
 use crate::shard::{FromShard, Inbound, LeaderEnd, LinkId};
 use crate::state::MetaReplica;
-use crate::transient::{PeerDialer, Stream};
+use crate::transient::{self, PeerDialer, Stream};
 
 /// Most calls that wait for a route at the meta leader. Each change of routes makes one, and all of them wait for the lease of a dead node. They
 /// must not use up the calls of their connection, which also carries the renewals.
@@ -49,6 +50,8 @@ pub(crate) struct Network {
     is_called: AtomicBool,
     /// Has [`MAX_ROUTE_CALLS`] permits.
     route_calls: Semaphore,
+    /// Counts the QoS 0 messages that a stream has not taken.
+    observer: Arc<dyn Observer>,
 }
 
 impl std::fmt::Debug for Network {
@@ -65,6 +68,7 @@ impl Network {
         channels: Arc<dyn Channels>,
         leaders: Vec<mpsc::UnboundedSender<Inbound>>,
         grantor: mpsc::Sender<Request>,
+        observer: Arc<dyn Observer>,
     ) -> Arc<Self> {
         Arc::new(Self {
             node,
@@ -76,6 +80,22 @@ impl Network {
             links: AtomicU64::new(1),
             is_called: AtomicBool::new(false),
             route_calls: Semaphore::new(MAX_ROUTE_CALLS),
+            observer,
+        })
+    }
+
+    /// Returns the frames of a channel for a stream to another node. QoS 0 messages are not sent again, so those that are left at
+    /// its end count as dropped.
+    pub(crate) fn frames_of<T, F: Fn(&T) -> bool>(
+        &self,
+        channel: mpsc::UnboundedReceiver<T>,
+        is_qos0: F,
+    ) -> impl futures::Stream<Item = T> + use<T, F> {
+        let observer = self.observer.clone();
+        outgoing_or(channel, move |frame| {
+            if is_qos0(&frame) {
+                observer.dropped_unreachable();
+            }
         })
     }
 
@@ -175,7 +195,7 @@ impl PeerDialer for Network {
         Box::pin(async move {
             let peer = self.peer(node).await?;
             let (to, frames) = mpsc::unbounded_channel::<Frame>();
-            let from = peer.transient(outgoing(frames)).await.ok()?;
+            let from = peer.transient(self.frames_of(frames, transient::is_qos0)).await.ok()?;
             Some(Stream { to, from })
         })
     }

@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::Network;
-use crate::channel::outgoing;
 use crate::frame;
 use crate::membership::has_replica;
 use crate::shard::{Link, LinkSender, ShardDialer, ToShard};
@@ -128,7 +127,8 @@ impl Network {
     /// Opens a link to another node and sends `attach` on it; `None` if the node is not reached.
     async fn remote_link(&self, node: NodeId, attach: &ToShard) -> Option<Link> {
         let (to, frames) = mpsc::unbounded_channel();
-        let frames = outgoing(frames).map(|(frame, _charge)| frame::encode(&frame));
+        let frames = self.frames_of(frames, |(frame, _)| matches!(frame, ToShard::Qos0 { .. }));
+        let frames = frames.map(|(frame, _charge)| frame::encode(&frame));
         let opening = async { self.peer(node).await?.shard(frames).await.ok() };
         let answers = timeout(OPEN_TIMEOUT, opening).await.ok()??;
         let from = tokio_stream::StreamExt::map_while(answers, |answer| frame::receive(answer).ok());

@@ -25,5 +25,6 @@ pub(super) use incoming::Incoming;
 pub(super) use outgoing::{Outgoing, PeerDialer, PeerReceipt, Stream};
 pub(super) use peers::Peers;
 pub(super) use session::{Admission, Request, TransientSession};
+pub(super) use wire::is_qos0;
 #[cfg(test)]
 pub(super) use wire::{FromTransient, Numbered, ToTransient};

@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 use covey_codec::QoS;
+use covey_contract::proto::Frame;
 use covey_core::shard::{Once, Publication};
 use covey_types::{NodeEpoch, NodeId};
 use serde::{Deserialize, Serialize};
+
+use crate::frame;
 
 /// From the publishing node, which opened the stream, to a node with transient sessions.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -22,6 +25,11 @@ pub(crate) enum ToTransient {
     Known(u64),
     /// Later messages wait until the receiver has delivered its hints up to this log index of meta. Not answered.
     AfterHints(u64),
+}
+
+/// Returns whether an encoded [`ToTransient`] is a QoS 0 message.
+pub(crate) fn is_qos0(encoded: &Frame) -> bool {
+    matches!(frame::decode(encoded), Ok(ToTransient::Qos0(_)))
 }
 
 /// A message with its number.

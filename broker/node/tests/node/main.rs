@@ -33,5 +33,6 @@ mod shares;
 mod short_queues;
 mod takeover;
 mod test_cluster;
+mod unsent;
 mod user_quota;
 mod will_order;

@@ -31,7 +31,7 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn has_room_for_session(&self, of_user: usize) -> bool;
     /// Counts a QoS 0 message that was dropped because the leader, a link or its receiver lags.
     fn on_overrun(&self);
-    /// Counts a QoS 0 message that was dropped because the node of its receiver has no link.
+    /// Counts a QoS 0 message that was dropped because its link has ended, or the node of its receiver has none.
     fn on_unreachable(&self);
     /// Counts a QoS 0 message that was dropped because a newer retained message has overtaken it.
     fn on_outdated(&self);

@@ -209,7 +209,11 @@ impl Leader {
                     _ = leadership.changed() => {}
                     _ = self.effects.recv() => {}
                     // Dropping the sender in `Opened` closes the link: the client looks for another leader.
-                    _ = self.inbound.recv() => {}
+                    Some(inbound) = self.inbound.recv() => {
+                        if let Inbound::Frame { frame, .. } = inbound {
+                            self.discard(&frame);
+                        }
+                    }
                     // In this task, so that the state never vanishes during a term.
                     _ = unload.tick() => self.unload_if_given_up().await,
                 }
@@ -300,9 +304,16 @@ impl Leader {
                 match term.links.get_mut(&link) {
                     Some(state) if !serving => state.early.push(frame),
                     Some(_) => self.on_frame(term, link, frame),
-                    None => {}
+                    None => self.discard(&frame),
                 }
             }
+        }
+    }
+
+    /// Drops a frame of a link that has ended. Its node sends it again, unless it is a QoS 0 message.
+    fn discard(&self, frame: &ToShard) {
+        if matches!(frame, ToShard::Qos0 { .. }) {
+            self.context.on_unreachable();
         }
     }
 }
