@@ -25,8 +25,10 @@ use crate::budget::ALLOWANCE;
 const STACK_READ: usize = 8 * 1024;
 /// Bytes of a read after an incomplete packet.
 const HEAP_READ: usize = 16 * 1024;
-/// Packets after which the connection of a client that sends without a pause yields. The runtime would let it do 128 reads.
-const RUN_PACKETS: u32 = 256;
+/// Bytes after which the connection of a client that sends without a pause yields. The runtime would let it do 128 reads.
+const RUN_BYTES: u32 = 256 * 1024;
+/// Bytes as which a smaller packet counts towards [`RUN_BYTES`].
+const RUN_BYTES_OF_PACKET: usize = 1024;
 /// Bytes that an empty output reserves, so that it does not grow several times for the acknowledgements of one turn.
 const FIRST_OUTPUT: usize = 256;
 /// Unsent bytes above which a connection handles no more events or packets.
@@ -53,7 +55,7 @@ pub(super) struct Input {
     limit: usize,
     /// Largest packet in bytes that the decoder accepts.
     max_packet_size: u32,
-    /// Packets that were decoded since the stream had no bytes, or since [`Input::end_run`] returned `true`.
+    /// Bytes that count towards [`RUN_BYTES`], since the stream had none or since [`Input::end_run`] returned `true`.
     run: u32,
 }
 
@@ -142,7 +144,9 @@ impl Input {
         }
         let packet = self.decoder.decode(&mut self.bytes)?;
         let size = before - self.bytes.len();
-        self.run = self.run.saturating_add(packet.is_some().into());
+        if packet.is_some() {
+            self.extend_run(RUN_BYTES_OF_PACKET.saturating_sub(size));
+        }
         if self.bytes.is_empty() {
             self.bytes = BytesMut::new();
         } else if size > ALLOWANCE {
@@ -152,10 +156,14 @@ impl Input {
         Ok(packet.map(|packet| (packet, size)))
     }
 
-    /// Returns `true` after each [`RUN_PACKETS`] that have come without a pause.
+    fn extend_run(&mut self, bytes: usize) {
+        self.run = self.run.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+    }
+
+    /// Returns `true` after each [`RUN_BYTES`] that have come without a pause.
     pub(super) fn end_run(&mut self) -> bool {
-        let is_long = self.run >= RUN_PACKETS;
-        self.run %= RUN_PACKETS;
+        let is_long = self.run >= RUN_BYTES;
+        self.run %= RUN_BYTES;
         is_long
     }
 
@@ -411,8 +419,9 @@ pub(super) fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
             return Poll::Pending;
         }
         let read = input.poll_read(io, cx);
-        if read.is_pending() {
-            input.run = 0;
+        match read {
+            Poll::Ready(Ok(bytes)) => input.extend_run(bytes),
+            _ => input.run = 0,
         }
         read.map_ok(Progress::of_read)
     })

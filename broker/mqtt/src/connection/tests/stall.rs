@@ -325,17 +325,28 @@ async fn the_end_of_the_stream_is_noticed_between_two_large_messages() {
     assert!(messages <= 2, "{messages} messages came before the close");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_client_that_sends_without_a_pause_lets_other_tasks_run() {
+/// Sends publishes with payloads of this size at once. Returns how many the connection handles before another task runs.
+async fn handled_in_a_row(count: usize, size: usize) -> usize {
     let bench = Bench::new();
-    let mut client = Client::new(bench.stream(1 << 20), V5);
+    let mut client = Client::new(bench.stream(4 << 20), V5);
     client.send(Packet::Connect(Box::new(connect(V5)))).await;
     client.connack().await;
+    let packet = Packet::Publish(Publish { payload: vec![0; size].into(), ..publish(QoS::AtMostOnce, 0) });
+    client.send_all(vec![packet; count]).await;
+    tokio::spawn(async move { bench.fake.calls().len() }).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_sends_without_a_pause_lets_other_tasks_run() {
     // Fewer of them fit into one read than a turn may handle.
-    let packet = Packet::Publish(Publish { payload: vec![0; 400].into(), ..publish(QoS::AtMostOnce, 0) });
-    client.send_all(vec![packet; 2000]).await;
-    let handled = tokio::spawn(async move { bench.fake.calls().len() }).await.unwrap();
+    let handled = handled_in_a_row(2000, 400).await;
     assert!((1..=320).contains(&handled), "{handled}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_sends_large_packets_without_a_pause_lets_other_tasks_run() {
+    let handled = handled_in_a_row(600, 4000).await;
+    assert!((2..=70).contains(&handled), "{handled}");
 }
 
 #[tokio::test(start_paused = true)]
