@@ -199,14 +199,16 @@ impl Incoming {
 
     /// Unmasks the next bytes of a payload (RFC 6455, 5.3).
     fn unmask(&mut self, payload: &mut [u8]) {
-        for part in payload.chunks_mut(self.mask.len()) {
-            for (byte, mask) in part.iter_mut().zip(self.mask) {
-                *byte ^= mask;
-            }
+        // The compiler vectorises a loop over whole words.
+        let ((words, rest), mask) = (payload.as_chunks_mut(), u32::from_ne_bytes(self.mask));
+        for word in words {
+            *word = (u32::from_ne_bytes(*word) ^ mask).to_ne_bytes();
+        }
+        for (byte, mask) in rest.iter_mut().zip(self.mask) {
+            *byte ^= mask;
         }
         // The next bytes begin with another byte of the mask.
-        let used = payload.len() % self.mask.len();
-        self.mask.rotate_left(used);
+        self.mask.rotate_left(rest.len());
     }
 
     /// Takes a byte of a header. The frame begins with the last one.
