@@ -3,10 +3,9 @@
 //! A row that is added and deleted before the changes are written leaves no trace: a message that is acknowledged soon
 //! after it was queued never reaches the store.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-
 use bytes::Bytes;
+use indexmap::IndexMap;
+use indexmap::map::Entry;
 use smallvec::SmallVec;
 
 /// Bytes of memory that a change takes besides its key and value.
@@ -84,8 +83,8 @@ impl Rows {
 /// The sum of many [`Rows`]: one change for each key.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// By key.
-    changes: HashMap<Key, Change>,
+    /// By key. It grows during an apply, where a `HashMap` would hash and move tens of thousands of keys at once.
+    changes: IndexMap<Key, Change>,
     /// Bytes of memory that `changes` takes.
     bytes: usize,
 }
@@ -129,7 +128,7 @@ impl Changes {
                         occupied.insert(merged);
                     }
                     None => {
-                        occupied.remove();
+                        occupied.swap_remove();
                     }
                 }
             }
