@@ -30,6 +30,7 @@ var bench = account{user: "bench", password: "8Yq1nS0mJ6cXo2Tz"}
 // programs has the paths of the brokers' binaries. A broker with an empty path is not measured.
 type programs struct {
 	mosquitto, nats, rumqttd, covey string
+	minimal                         string
 	before                          string // an earlier binary of Covey, to compare with
 	rounds                          int    // how often each broker is measured
 	tls                             bool   // whether transports are compared, and not numbers of nodes
@@ -62,6 +63,9 @@ func (p programs) round(turned bool) []candidate {
 	}
 	if p.rumqttd != "" {
 		all = append(all, candidate{nameRumqttd, p.startRumqttd})
+	}
+	if p.minimal != "" {
+		all = append(all, p.minimals()...)
 	}
 	if p.covey == "" {
 		return all

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"slices"
 	"strings"
 	"time"
 )
@@ -37,6 +38,9 @@ type scenario struct {
 // suits returns whether the broker can run the case. rumqttd keeps messages for an absent client only in a ring buffer, and
 // NATS refuses subscriptions after about a thousand sessions.
 func (s scenario) suits(broker string) bool {
+	if strings.HasPrefix(broker, nameMinimal) {
+		return slices.Contains(minimalCases, s.name)
+	}
 	switch s.name {
 	case caseFill, caseDrain:
 		return broker != nameRumqttd

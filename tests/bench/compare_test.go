@@ -49,7 +49,7 @@ func TestAGoalIsMetOnlyOnTheRightSideOfItsBound(t *testing.T) {
 	all.add(nameNow+threeNodes, caseKilled, 1, outcome{Max: 600 * time.Millisecond}, nil)
 	all.add(nameNow+threeNodes, casePaused, 1, outcome{Max: 600 * time.Millisecond}, nil)
 	var verdicts []bool
-	for _, g := range all.goals() {
+	for _, g := range all.goals(nameNow+oneNode, nameNow+threeNodes) {
 		if !math.IsNaN(g.figure) {
 			verdicts = append(verdicts, g.isMet())
 		}

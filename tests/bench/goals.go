@@ -27,9 +27,9 @@ func coreUsed(o outcome) float64 { return 100 * o.Rate * o.CPU.Seconds() }
 
 func milliseconds(d time.Duration) float64 { return d.Seconds() * 1000 }
 
-// goals returns the goals of docs/performance.md.
-func (t *table) goals() []goal {
-	const one, three, natsThree = nameNow + oneNode, nameNow + threeNodes, nameNats + threeNodes
+// goals returns the goals of docs/performance.md, with the figures of these brokers of one node and of three.
+func (t *table) goals(one, three string) []goal {
+	const natsThree = nameNats + threeNodes
 	ratio := func(name string, of func(outcome) float64, broker, other string) float64 {
 		return t.median(name, broker, of) / t.median(name, other, of)
 	}
@@ -78,19 +78,29 @@ func (t *table) goals() []goal {
 	}
 }
 
-// printGoals prints the goals for which all figures were measured.
+// verdict returns the figure, and whether it meets the bound; nothing if it was not measured.
+func (g goal) verdict() string {
+	switch {
+	case math.IsNaN(g.figure):
+		return ""
+	case g.isMet():
+		return fmt.Sprintf("%.2f, met", g.figure)
+	default:
+		return fmt.Sprintf("%.2f, **missed**", g.figure)
+	}
+}
+
+// printGoals prints the goals for which Covey or the minimal broker has a figure.
 func (t *table) printGoals() {
-	fmt.Printf("### goals, medians\n\n| goal | figure | bound | |\n|---|---:|---:|---|\n")
-	for _, g := range t.goals() {
-		sign, verdict := "≥", "**missed**"
+	fmt.Printf("### goals, medians\n\n| goal | bound | Covey | minimal | minimal, two disks |\n|---|---:|---|---|---|\n")
+	minimal, majority := t.goals(nameMinimal+oneNode, nameMinimal+threeNodes), t.goals("", nameMinimal+twoDisks)
+	for n, g := range t.goals(nameNow+oneNode, nameNow+threeNodes) {
+		sign := "≥"
 		if g.atMost {
 			sign = "≤"
 		}
-		if g.isMet() {
-			verdict = "met"
-		}
-		if !math.IsNaN(g.figure) {
-			fmt.Printf("| %s | %.2f | %s %g | %s |\n", g.text, g.figure, sign, g.bound, verdict)
+		if g.verdict()+minimal[n].verdict() != "" {
+			fmt.Printf("| %s | %s %g | %s | %s | %s |\n", g.text, sign, g.bound, g.verdict(), minimal[n].verdict(), majority[n].verdict())
 		}
 	}
 	fmt.Println()

@@ -1,4 +1,4 @@
-// Command bench measures brokers one after the other on loopback: Mosquitto, NATS with JetStream, rumqttd and Covey.
+// Command bench measures brokers one after the other on loopback: Mosquitto, NATS with JetStream, rumqttd, the minimal broker and Covey.
 // It prints Markdown tables, each rate with its ratio to Mosquitto in the same run. It exits with status 1 if a broker
 // lost a message that it acknowledged, because its numbers are then meaningless. With -growth it measures only Covey:
 // how it grows with cores, shards, sessions and a backlog.
@@ -38,6 +38,7 @@ func main() {
 	flag.StringVar(&o.programs.mosquitto, "mosquitto", "mosquitto", "Mosquitto's `binary`")
 	flag.StringVar(&o.programs.nats, "nats", "", "nats-server's `binary`; empty: NATS is not measured")
 	flag.StringVar(&o.programs.rumqttd, "rumqttd", "", "`binary` of tests/peers/rumqttd; empty: rumqttd is not measured")
+	flag.StringVar(&o.programs.minimal, "minimal", "", "`binary` of tests/minimal; empty: the minimal broker is not measured")
 	flag.StringVar(&o.programs.covey, "covey", "", "Covey's `binary`; empty: Covey is not measured")
 	flag.StringVar(&o.programs.before, "before", "", "an earlier `binary` of Covey, to compare with")
 	flag.IntVar(&o.programs.rounds, "rounds", 1, "how `often` each broker is measured; comparisons take the medians")
@@ -152,7 +153,7 @@ func (o options) selects(s scenario) bool {
 }
 
 func (o options) measure(all *table, broker string, b *running) {
-	if o.cases.MatchString(caseMemory) || o.cases.MatchString(caseIdle) {
+	if (o.cases.MatchString(caseMemory) || o.cases.MatchString(caseIdle)) && b.name != nameMinimal {
 		memory, share, err := idle(b, o.connections)
 		all.add(broker, caseMemory, 0, outcome{Rate: memory / 1024}, err)
 		all.add(broker, caseIdle, 0, outcome{Rate: share * 100}, err)

@@ -26,7 +26,7 @@ const startTimeout = 60 * time.Second
 type running struct {
 	name      string
 	addresses []string
-	metrics   []string // URLs; only for Covey
+	metrics   []string // URLs; only for Covey and the minimal broker
 	data      []string // directories; only for Covey
 	who       account
 	pids      []int
