@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::attacks::{Attack, Target};
+use super::cores::yield_to_others;
 use super::probe::Probe;
 use super::{RETURNED_AFTER, duration, latency_slack, resident, target};
 use crate::folder;
@@ -45,15 +46,6 @@ async fn warm_up(address: &str) -> Result<()> {
     for number in 0..ORDINARY_CONNECTIONS {
         Client::admitted(address, &Options::nobody(&format!("ordinary-{number}"))).await?.0.leave().await?;
     }
-    Ok(())
-}
-
-/// Gives this thread, which runs the attackers and their TLS, a core only while no other wants it. Real attackers take no
-/// processor time from the broker's machine.
-fn yield_to_others() -> Result<()> {
-    let thread = std::fs::read_link("/proc/thread-self")?;
-    let status = std::process::Command::new("chrt").args(["--idle", "--pid", "0"]).args(thread.file_name()).status()?;
-    anyhow::ensure!(status.success(), "chrt failed");
     Ok(())
 }
 

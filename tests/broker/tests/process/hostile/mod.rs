@@ -5,6 +5,7 @@
 
 mod attacks;
 mod connections;
+mod cores;
 mod crowds;
 mod probe;
 
@@ -20,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::attacks::{Attack, Target};
+use self::cores::Cores;
 use self::probe::Probe;
 use super::folder;
 use super::listeners::{Authority, LISTENERS, tunnel};
@@ -44,7 +46,7 @@ const ATTACKS: [(Attack, usize); 14] = [
 ];
 /// Seconds of an attack unless `COVEY_TEST_ATTACK_SECONDS` says otherwise.
 const SECONDS: u64 = 4;
-/// Time without an attack, in which the latency of others is measured.
+/// Shortest time without an attack, in which the latency of others is measured.
 const CALM: Duration = Duration::from_secs(5);
 /// Pause of an attacker between two rounds.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -61,11 +63,22 @@ const LATENCY_SLACK: Duration = Duration::from_millis(250);
 /// The same in an ordinary run, where other tests share the cores too.
 const LATENCY_SLACK_BESIDE_OTHERS: Duration = Duration::from_secs(2);
 
-/// Returns the duration of each attack.
 #[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
+fn number(variable: &str, default: u64) -> Result<u64> {
+    std::env::var(variable).map_or(Ok(default), |text| text.parse()).with_context(|| format!("{variable} is a number"))
+}
+
+/// Returns the duration of each attack.
 fn duration() -> Result<Duration> {
-    let seconds = std::env::var("COVEY_TEST_ATTACK_SECONDS").map_or(Ok(SECONDS), |seconds| seconds.parse());
-    Ok(Duration::from_secs(seconds.context("COVEY_TEST_ATTACK_SECONDS is a number")?))
+    number("COVEY_TEST_ATTACK_SECONDS", SECONDS).map(Duration::from_secs)
+}
+
+/// Returns the manifest with the `mqtt.rates` that `COVEY_TEST_RATES` has as YAML. The default is none.
+#[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
+fn with_rates(manifest: &str) -> Result<String> {
+    let Ok(rates) = std::env::var("COVEY_TEST_RATES") else { return Ok(manifest.to_owned()) };
+    let (head, spec) = manifest.split_once("\nspec:\n").context("the manifest has no spec")?;
+    Ok(format!("{head}\nspec:\n  mqtt: {{rates: {rates}}}\n{spec}"))
 }
 
 /// Returns the time beyond the doubled p99 for attacks of this duration.
@@ -114,38 +127,84 @@ fn resident(pid: u32) -> Result<u64> {
     memory(pid, "RssAnon:")
 }
 
+/// The attacked broker, and clients that behave.
+struct Scene {
+    pid: u32,
+    target: Arc<Target>,
+    /// A transient session of the attacked broker.
+    probe: Probe,
+    /// A durable one.
+    durable: Probe,
+    /// Of a broker that is not attacked and shares only the machine. Its client waits for no lock and no task of the attacked one.
+    control: Probe,
+}
+
+impl Scene {
+    /// Returns the p99 of each probe since the last call.
+    async fn p99(&mut self) -> Result<(Duration, Duration, Duration)> {
+        tokio::try_join!(self.probe.p99(), self.durable.p99(), self.control.p99())
+    }
+
+    /// Prints a row with the latencies since the last one, and returns the p99 of the transient and of the durable session.
+    #[expect(clippy::print_stdout, reason = "the figures are for docs/testing.md")]
+    async fn report(&mut self, what: &str) -> Result<[Duration; 2]> {
+        let (p99, durable, control) = self.p99().await.context(what.to_owned())?;
+        let kib = resident(self.pid)? >> 10;
+        println!("{what}: p99 {p99:.2?}, durable {durable:.2?}, control {control:.2?}, {kib} KiB afterwards");
+        Ok([p99, durable])
+    }
+
+    /// Returns both p99 over this time without an attack.
+    async fn rest(&mut self, time: Duration) -> Result<[Duration; 2]> {
+        // These are from the start of the brokers, or from the former round.
+        self.p99().await?;
+        sleep(time).await;
+        self.report("no attack").await
+    }
+
+    /// Makes each attack for this time. `calm` has both p99 without one.
+    async fn attack(&mut self, time: Duration, calm: [Duration; 2]) -> Result<()> {
+        let mut late = vec![];
+        for (attack, attackers) in ATTACKS {
+            let sockets = run(attack, attackers, &self.target, time).await;
+            let p99 = self.report(&format!("{attack:?} with {sockets} sockets")).await?;
+            assert!(sockets >= attackers, "{attack:?}: only {sockets} of {attackers} attackers have connected");
+            if std::iter::zip(p99, calm).any(|(p99, calm)| p99 > 2 * calm + latency_slack(time)) {
+                late.push((attack, p99));
+            }
+        }
+        assert!(late.is_empty(), "p99 was {calm:?} before, and during attacks {late:?}");
+        Ok(())
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<()> {
-    let (folder, authority, time) = (folder().await?, Authority::new()?, duration()?);
+    let (folder, authority, time, cores) = (folder().await?, Authority::new()?, duration()?, Cores::from_environment());
     let file = folder.path().join("cluster.yaml");
-    authority.write(&file, 1)?;
-    let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
+    std::fs::write(&file, with_rates(&authority.manifest(1)?)?)?;
+    let start = async |name| Local::start_by(cores.covey()?, &file, &folder.path().join(name), free_ports(4)?).await;
+    let (local, other) = (start("attacked").await?, start("control").await?);
     let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
-    let mut probe = Probe::start(local.address(0), Options::nobody("probe"))?;
-    sleep(CALM).await;
-    let (calm, before) = (probe.p99().await?, resident(pid)?);
-    println!("before: p99 {calm:?}, {} MiB", before >> 20);
+    cores.arrange(pid).await?;
+    let probe_of = |broker: &Local| Probe::start(broker.address(0), Options::nobody("probe"));
+    let durable = Probe::start(local.address(0), Options { clean_start: false, ..Options::nobody("durable") })?;
+    let mut scene = Scene { pid, target, probe: probe_of(&local)?, durable, control: probe_of(&other)? };
+    let mut at_start = None;
 
-    let mut late = vec![];
-    for (attack, attackers) in ATTACKS {
-        let sockets = run(attack, attackers, &target, time).await;
-        let p99 = probe.p99().await.with_context(|| format!("during {attack:?}"))?;
-        println!("{attack:?}: {sockets} sockets, p99 {p99:?}, {} MiB afterwards", resident(pid)? >> 20);
-        assert!(sockets >= attackers, "{attack:?}: only {sockets} of {attackers} attackers have connected");
-        if p99 > 2 * calm + latency_slack(time) {
-            late.push((attack, p99));
-        }
+    for round in 1..=number("COVEY_TEST_ATTACK_ROUNDS", 1)? {
+        let calm = scene.rest(time.max(CALM)).await?;
+        let before = *at_start.get_or_insert(resident(pid)?);
+        scene.attack(time, calm).await?;
+        let peak = memory(pid, "VmHWM:")?;
+        assert!(peak < MEMORY_LIMIT, "the broker took {} MiB", peak >> 20);
+        // A long run reports what is left at the end of the time, not the first value within the slack.
+        let pause = if time == Duration::from_secs(SECONDS) { Duration::ZERO } else { RETURNED_AFTER };
+        sleep(pause).await;
+        let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10 + MEMORY_SLACK);
+        let now = wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(pause), is_returned).await?;
+        println!("after round {round}: {} KiB; at the start {} KiB; peak {} KiB", now >> 10, before >> 10, peak >> 10);
     }
-    let peak = memory(pid, "VmHWM:")?;
-    assert!(peak < MEMORY_LIMIT, "the broker took {} MiB", peak >> 20);
-    assert!(late.is_empty(), "p99 was {calm:?} before, and during attacks {late:?}");
-
-    // A long run reports what is left at the end of the time, not the first value within the slack.
-    let pause = if time == Duration::from_secs(SECONDS) { Duration::ZERO } else { RETURNED_AFTER };
-    sleep(pause).await;
-    let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10 + MEMORY_SLACK);
-    let now = wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(pause), is_returned).await?;
-    println!("afterwards: {} MiB; the peak was {} MiB", now >> 20, peak >> 20);
     assert_eq!(local.pid(0)?, pid, "the broker was restarted");
-    local.stop().await
+    tokio::try_join!(local.stop(), other.stop()).map(drop)
 }

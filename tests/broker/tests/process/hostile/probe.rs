@@ -14,7 +14,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Longest wait for a message.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Latencies of a client that publishes to itself at QoS 1. It has a thread of its own, where no attacker delays it.
+/// Latencies of a client that publishes to itself at QoS 1, with its client id as the topic. It has a thread of its own, where no
+/// attacker delays it.
 pub(super) struct Probe {
     latencies: mpsc::UnboundedReceiver<Duration>,
 }
@@ -44,10 +45,10 @@ impl Probe {
 /// Sends messages until one fails, or nobody wants the latencies any more.
 async fn measure(address: &str, options: &Options, latencies: &mpsc::UnboundedSender<Duration>) -> Result<()> {
     let (mut client, _) = Client::admitted(address, options).await?;
-    client.subscribe("probe").await?;
+    client.subscribe(&options.client_id).await?;
     loop {
         let begin = Instant::now();
-        anyhow::ensure!(client.publish("probe", "x").await? == ReasonCode::Success, "refused");
+        anyhow::ensure!(client.publish(&options.client_id, "x").await? == ReasonCode::Success, "refused");
         client.message(LIMIT).await?.context("no message")?;
         if latencies.send(begin.elapsed()).is_err() {
             return Ok(());
