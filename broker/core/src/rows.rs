@@ -34,6 +34,32 @@ impl Rows for std::collections::BTreeMap<Vec<u8>, Vec<u8>> {
     }
 }
 
+/// Counts the changes of rows, and the bytes that they write.
+#[cfg(test)]
+pub(crate) struct Metered<'a> {
+    pub(crate) rows: &'a mut dyn Rows,
+    pub(crate) changes: usize,
+    pub(crate) bytes: usize,
+}
+
+#[cfg(test)]
+impl Rows for Metered<'_> {
+    fn add(&mut self, key: Key, value: Vec<u8>) {
+        self.put(key, value);
+    }
+
+    fn put(&mut self, key: Key, value: Vec<u8>) {
+        self.changes += 1;
+        self.bytes += key.len() + value.len();
+        self.rows.put(key, value);
+    }
+
+    fn delete(&mut self, key: Key) {
+        self.changes += 1;
+        self.rows.delete(key);
+    }
+}
+
 /// A stored row that this version cannot decode.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("failed to read a stored row of kind {kind:?}")]
@@ -60,6 +86,14 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     // Counting first is cheaper than a vector that grows, and rows in memory then have no spare capacity.
     let size = postcard::experimental::serialized_size(value).unwrap_or_default();
     postcard::to_extend(value, Vec::with_capacity(size)).expect("a vector takes every value")
+}
+
+/// Sets a row to the encoded value, or deletes it if there is none.
+pub(crate) fn put_or_delete(rows: &mut dyn Rows, key: Key, value: Option<&impl Serialize>) {
+    match value {
+        Some(value) => rows.put(key, encode(value)),
+        None => rows.delete(key),
+    }
 }
 
 /// Decodes a log entry; `group` is used for the error only.

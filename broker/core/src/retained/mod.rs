@@ -72,6 +72,10 @@ impl Sender {
         if self.refused.is_empty() { rows::encode(self) } else { rows::encode(&(self, &self.refused)) }
     }
 
+    fn write_row(&self, node: NodeId, rows: &mut dyn Rows) {
+        rows.put(rows::key(b'p', &[node.get()]), self.encode());
+    }
+
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (sender, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
         if rest.is_empty() { Some(sender) } else { Some(Self { refused: postcard::from_bytes(rest).ok()?, ..sender }) }
@@ -100,6 +104,8 @@ pub struct RetainedState {
     expiring: BTreeSet<(u64, Name)>,
     /// Last write of each node.
     senders: BTreeMap<NodeId, Sender>,
+    /// Nodes of which the current entry has a new write.
+    dirty_senders: BTreeSet<NodeId>,
     /// Writes with an exactly-once key that were stored, or refused for good.
     written: Written,
     /// Newest connection of each client that has written to a topic.
@@ -120,7 +126,7 @@ impl RetainedState {
         rows.put(rows::key(b'm', &[]), rows::encode(&self.time));
         self.expire(if entry.bounds_expiry { EXPIRED_TOPIC_BYTES } else { usize::MAX }, rows);
         if entry.recovered {
-            self.written.shrink_to(0, rows);
+            self.written.shrink_to(0);
             self.fences.shrink_to(0, rows);
         }
         let limit = entry.limit.unwrap_or(self.limit);
@@ -132,7 +138,17 @@ impl RetainedState {
                 outcome => outcome,
             }
         };
-        entry.writes.into_iter().map(apply).collect()
+        let outcomes = entry.writes.into_iter().map(apply).collect();
+        self.write_dirty(rows);
+        outcomes
+    }
+
+    /// Writes the rows that several writes of an entry can change.
+    fn write_dirty(&mut self, rows: &mut dyn Rows) {
+        self.written.write_dirty(rows);
+        while let Some(node) = self.dirty_senders.pop_first() {
+            self.senders.entry(node).or_default().write_row(node, rows);
+        }
     }
 
     /// Returns whether it remembers a write with an exactly-once key.
@@ -147,6 +163,10 @@ impl RetainedState {
             return Outcome::Stale;
         }
         if epoch > sender.epoch {
+            // In all versions the row keeps the former epoch if this write has a gap.
+            if self.dirty_senders.remove(&write.node) {
+                sender.write_row(write.node, rows);
+            }
             *sender = Sender { epoch, ..Sender::default() };
         }
         let (once, token) = (write.once.take(), write.token);
@@ -166,11 +186,10 @@ impl RetainedState {
             Ok(name) => (known.unwrap_or_else(|| self.store(index, name, write, limit, rows)), once),
             Err(_) => (Outcome::Stored, None),
         };
-        let sender = self.senders.entry(node).or_default();
-        sender.advance(outcome);
-        rows.put(rows::key(b'p', &[node.get()]), sender.encode());
+        self.senders.entry(node).or_default().advance(outcome);
+        self.dirty_senders.insert(node);
         if let Some(once) = once.filter(|_| outcome == Outcome::Stored || (outcome == Outcome::Full && is_final)) {
-            self.written.note(once, index, outcome, rows);
+            self.written.note(once, index, outcome);
         }
         if let Some(token) = token.filter(|_| outcome == Outcome::Stored) {
             self.fences.raise(token, index, rows);
@@ -191,14 +210,10 @@ impl RetainedState {
             self.remove(&name, rows);
             return Outcome::Stored;
         }
-        let former = self.messages.get(&name).map(size);
         let message = Message { index, qos: write.qos, arrived: self.time, expiry: write.expiry, body: write.body };
-        let total = self.bytes - former.unwrap_or(0) + size(&message);
-        if total > limit {
+        let total = self.bytes + size(&message);
+        if total > limit && total - self.messages.get(&name).map_or(0, size) > limit {
             return Outcome::Full;
-        }
-        if former.is_some() {
-            self.remove(&name, rows);
         }
         rows.put(topic_key(&write.topic), rows::encode(&message));
         self.insert(name, message);
@@ -208,17 +223,26 @@ impl RetainedState {
     fn insert(&mut self, name: Name, message: Message) {
         let name = message.share_topic(name);
         self.bytes += size(&message);
-        self.expiring.extend(message.expires_at().map(|due| (due, name.clone())));
-        self.messages.insert(name, message);
+        let expiring = message.expires_at().map(|due| (due, name.clone()));
+        if let Some(former) = self.messages.insert(name.clone(), message) {
+            self.release(&name, &former);
+        }
+        // After the release, since both messages can expire at the same time.
+        self.expiring.extend(expiring);
     }
 
     fn remove(&mut self, name: &Name, rows: &mut dyn Rows) {
         let Some(message) = self.messages.remove(name) else { return };
-        self.bytes -= size(&message);
+        self.release(name, &message);
+        rows.delete(topic_key(name.as_str()));
+    }
+
+    /// Forgets the bytes and the expiry of a message that was replaced or removed.
+    fn release(&mut self, name: &Name, message: &Message) {
+        self.bytes -= size(message);
         if let Some(due) = message.expires_at() {
             self.expiring.remove(&(due, name.clone()));
         }
-        rows.delete(topic_key(name.as_str()));
     }
 
     /// Removes messages that have expired, so that they make room, until their topics have `topic_bytes`.

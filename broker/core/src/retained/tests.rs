@@ -339,3 +339,39 @@ fn the_fence_that_was_raised_first_is_forgotten_also_after_a_restart() {
         assert_eq!(outcomes, [Outcome::Fenced, Outcome::Fenced, Outcome::Stored]);
     }
 }
+
+#[test]
+fn an_entry_writes_the_rows_of_a_node_and_of_a_qos_2_publisher_once() {
+    let (mut state, mut stored) = (RetainedState::new(1 << 20), BTreeMap::new());
+    let unreleased =
+        |number| Write { once: Some(Once { key: "q:c:1".into(), number, floor: 1 }), ..write(number, "a", b"1") };
+    let entry = |numbers: std::ops::Range<u64>| Entry { writes: numbers.map(unreleased).collect(), ..Entry::default() };
+    state.apply(1, entry(1..4000), &mut stored);
+    let mut rows = rows::Metered { rows: &mut stored, changes: 0, bytes: 0 };
+    state.apply(2, entry(4000..4128), &mut rows);
+    assert!((12_000..15_000).contains(&rows.bytes), "{}", rows.bytes);
+    assert_eq!(rows.changes, 128 + 3, "the messages, the time, the node and the publisher");
+}
+
+#[test]
+fn a_message_that_replaces_another_frees_its_memory_and_expires_itself() {
+    let (mut state, mut rows) = (RetainedState::new(1 << 20), BTreeMap::new());
+    let writes = [1, 2].map(|number| Write { number, expiry: Some(1), ..long_write(1) });
+    let former = writes[0].body.clone();
+    state.apply(1, Entry { writes: writes.into(), ..Entry::default() }, &mut rows);
+    assert!(former.is_unique());
+    assert_eq!(state.bytes(), former.len() as u64 + MESSAGE_OVERHEAD);
+    state.apply(2, Entry { time: 1000, ..Entry::default() }, &mut rows);
+    assert_eq!((state.len(), state.bytes()), (0, 0));
+}
+
+#[test]
+fn a_gap_in_a_new_epoch_changes_no_row() {
+    let (first, gap) = (write(1, "a", b"1"), Write { epoch: NodeEpoch::new(2), ..write(2, "a", b"2") });
+    let [alone, with_gap] = [vec![first.clone()], vec![first, gap]].map(|writes| {
+        let mut rows = BTreeMap::new();
+        RetainedState::new(1 << 20).apply(1, Entry { writes, ..Entry::default() }, &mut rows);
+        rows
+    });
+    assert_eq!(alone, with_gap);
+}

@@ -39,6 +39,8 @@ pub(super) struct Written {
     by_use: BTreeSet<(u64, Box<str>)>,
     /// Bytes that the keys are charged.
     bytes: usize,
+    /// Keys that the current entry has changed or forgotten. A row can have thousands of numbers, so an entry writes it once.
+    dirty: BTreeSet<Box<str>>,
 }
 
 impl Written {
@@ -50,15 +52,15 @@ impl Written {
     }
 
     /// Notes that the message was stored at the log index, or refused with [`Outcome::Full`].
-    pub(super) fn note(&mut self, once: Once, index: u64, outcome: Outcome, rows: &mut dyn Rows) {
+    pub(super) fn note(&mut self, once: Once, index: u64, outcome: Outcome) {
         let mut numbers = self.take(&once.key).unwrap_or_default();
         numbers.used = index;
         numbers.floor = numbers.floor.max(once.floor);
         numbers.indexes.insert(once.number, if outcome == Outcome::Full { REFUSED } else { index });
-        numbers.indexes = numbers.indexes.split_off(&numbers.floor);
-        rows.put(row_key(&once.key), rows::encode(&numbers));
+        numbers.indexes.extract_if(..numbers.floor, |_, _| true).for_each(drop);
+        self.dirty.insert(once.key.clone());
         self.insert(once.key, numbers);
-        self.shrink_to(MAX_BYTES, rows);
+        self.shrink_to(MAX_BYTES);
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -66,12 +68,19 @@ impl Written {
     }
 
     /// Forgets the oldest keys until the others are charged at most `bytes`.
-    pub(super) fn shrink_to(&mut self, bytes: usize, rows: &mut dyn Rows) {
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
         while self.bytes > bytes
             && let Some((_, oldest)) = self.by_use.pop_first()
         {
             self.take(&oldest);
-            rows.delete(row_key(&oldest));
+            self.dirty.insert(oldest);
+        }
+    }
+
+    /// Writes the rows that have changed since the last call.
+    pub(super) fn write_dirty(&mut self, rows: &mut dyn Rows) {
+        while let Some(key) = self.dirty.pop_first() {
+            rows::put_or_delete(rows, row_key(&key), self.keys.get(&key));
         }
     }
 

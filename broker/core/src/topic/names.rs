@@ -5,6 +5,7 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
@@ -90,11 +91,21 @@ impl<V> Names<V> {
         self.map.is_empty()
     }
 
-    /// Sets the value of a name and returns the previous one.
+    /// Sets the value of a name and returns the previous one. It replaces the name too, which may be a part of that value.
     pub fn insert(&mut self, name: Name, value: V) -> Option<V> {
         let key = Key::of(name.clone().into_inner().into_bytes());
         self.long.extend(fingerprint(&key.topic).map(|fingerprint| (fingerprint, key.topic.clone())));
-        self.map.insert(key, (name, value)).map(|(_, value)| value)
+        match self.map.entry(key.clone()) {
+            Entry::Vacant(vacant) => {
+                vacant.insert((name, value));
+                None
+            }
+            Entry::Occupied(occupied) => {
+                let (_, former) = occupied.remove();
+                self.map.insert(key, (name, value));
+                Some(former)
+            }
+        }
     }
 
     /// Removes a name and returns its value.
