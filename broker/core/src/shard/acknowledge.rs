@@ -75,9 +75,8 @@ impl ShardState {
         rows: &mut dyn Rows,
     ) -> Outcome {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
-        let Some(slot) = session.inbox.get(sequence) else { return Outcome::Known(false) };
+        let Some(slot) = session.inbox.set_received(sequence) else { return Outcome::Known(false) };
         if !slot.received {
-            session.inbox.set_received(sequence);
             self.bodies.release(&slot, rows);
             rows.put(slot_key(id, sequence), rows::encode(&Slot { received: true, ..slot }));
         }

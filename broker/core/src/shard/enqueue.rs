@@ -71,7 +71,7 @@ impl ShardState {
         let (matched, accepted) = match &publication.once {
             Some(once) if self.keys.is_refused(once) => (1, 0),
             // The message was counted before, perhaps under another sender. Its true count is not kept.
-            Some(once) if self.keys.is_repeated(once, self.header.time, rows) => (1, 1),
+            Some(once) if self.keys.is_repeated(once, self.header.time) => (1, 1),
             _ => self.offer(publication, rows),
         };
         if matched > 0 && accepted == 0 {
@@ -94,7 +94,7 @@ impl ShardState {
         if let Some(once) = once.filter(|_| accepted == 0)
             && (matched > 0 || (self.format_level >= FINAL_REFUSALS && !once.is_will()))
         {
-            self.keys.forget(&once, rows);
+            self.keys.forget(&once);
         }
         (matched, accepted)
     }
@@ -243,6 +243,10 @@ impl ShardState {
         receivers: Qos0Receivers,
         mut visit: impl FnMut(SessionId, bool, &[u32]),
     ) {
+        // The leader asks this for each message at QoS 1 and 2.
+        if receivers == Qos0Receivers::SubscribedAtQos0 && self.qos0_subscriptions == 0 {
+            return;
+        }
         let Ok(name) = Name::borrowed(topic) else { return };
         for (id, matched) in self.subscribers(&name, publisher) {
             if !self.is_offline(id) && (receivers == Qos0Receivers::All || matched.qos == QoS::AtMostOnce) {

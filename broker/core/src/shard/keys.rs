@@ -1,6 +1,7 @@
 //! Exactly-once keys of a shard: which wills and QoS 2 publishes it has queued, and which it has refused permanently.
 //!
-//! Invariants: the work for a message does not grow with the number of keys, and every replica forgets the same keys.
+//! Invariants: the work for a message does not grow with the number of keys, and every replica forgets the same keys. A row has all
+//! numbers of its key, which can be thousands, so an entry writes it once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub(super) struct Keys {
     kinds: [Kind; 2],
     /// Keys that were unused for [`KEPT`]. All versions drop them in the order of their text.
     old: BTreeSet<Arc<str>>,
+    /// Keys that the current entry has changed or dropped.
+    dirty: BTreeSet<Arc<str>>,
 }
 
 /// The keys of one kind.
@@ -50,31 +53,31 @@ struct Kind {
 
 impl Keys {
     /// Records the number at shard time `now`, and returns whether it was recorded before or is below the key's floor.
-    pub(super) fn is_repeated(&mut self, once: &Once, now: u64, rows: &mut dyn Rows) -> bool {
-        let mut seen = Seen { used: now, ..self.take(&once.key).unwrap_or_default() };
+    pub(super) fn is_repeated(&mut self, once: &Once, now: u64) -> bool {
+        let (key, mut seen) = self.take(&once.key).unwrap_or_else(|| ((*once.key).into(), Seen::default()));
         let is_repeated = seen.window.is_repeated(once.number, once.floor);
-        self.write(&once.key, seen, rows);
+        self.write(key, Seen { used: now, ..seen });
         self.age(now);
         for _ in 0..DROPPED_PER_MESSAGE {
             let Some(key) = self.old.pop_first() else { break };
-            self.delete(&key, rows);
+            self.delete(key);
         }
         is_repeated
     }
 
     /// Removes the number of a message that no inbox took.
-    pub(super) fn forget(&mut self, once: &Once, rows: &mut dyn Rows) {
-        if let Some(mut seen) = self.take(&once.key) {
+    pub(super) fn forget(&mut self, once: &Once) {
+        if let Some((key, mut seen)) = self.take(&once.key) {
             seen.window.forget(once.number);
-            self.write(&once.key, seen, rows);
+            self.write(key, seen);
         }
     }
 
     /// Records a number as refused, unless a queue has its message. Returns whether it is refused.
-    pub(super) fn refuse(&mut self, once: &Once, now: u64, rows: &mut dyn Rows) -> bool {
+    pub(super) fn refuse(&mut self, once: &Once, now: u64) -> bool {
         let is_taken = self.has(&once.key, once.number);
         if !is_taken {
-            self.is_repeated(&Once { key: refusals_of(&once.key).into(), ..*once }, now, rows);
+            self.is_repeated(&Once { key: refusals_of(&once.key).into(), ..*once }, now);
         }
         !is_taken
     }
@@ -89,19 +92,31 @@ impl Keys {
     }
 
     /// Drops the keys that were unused for the longest time, until those of each kind are charged at most `bytes`.
-    pub(super) fn shrink_to(&mut self, bytes: u64, now: u64, rows: &mut dyn Rows) {
+    pub(super) fn shrink_to(&mut self, bytes: u64, now: u64) {
         // A replica that was restarted has none in `old` yet.
         self.age(now);
         while let Some(kind) = self.kinds.iter_mut().find(|kind| kind.bytes > bytes)
             && let Some(key) = self.old.pop_first().or_else(|| kind.by_use.pop_first().map(|(_, key)| key))
         {
-            self.delete(&key, rows);
+            self.delete(key);
         }
     }
 
     /// Returns the bytes that the larger kind is charged.
     pub(super) fn bytes(&self) -> u64 {
         self.kinds.iter().map(|kind| kind.bytes).max().unwrap_or_default()
+    }
+
+    /// Returns how many numbers the row of a key has.
+    pub(super) fn numbers_of(&self, key: &str) -> usize {
+        self.seen.get(key).map_or(0, |seen| seen.window.held())
+    }
+
+    /// Writes the rows that have changed since the last call.
+    pub(super) fn write_dirty(&mut self, rows: &mut dyn Rows) {
+        while let Some(key) = self.dirty.pop_first() {
+            rows::put_or_delete(rows, row_key(&key), self.seen.get(&key));
+        }
     }
 
     /// Adds a key that is not there, without writing its row.
@@ -125,23 +140,23 @@ impl Keys {
         }
     }
 
-    fn write(&mut self, key: &str, seen: Seen, rows: &mut dyn Rows) {
-        rows.put(row_key(key), rows::encode(&seen));
-        self.insert(key.into(), seen);
+    fn write(&mut self, key: Arc<str>, seen: Seen) {
+        self.dirty.insert(key.clone());
+        self.insert(key, seen);
     }
 
-    fn delete(&mut self, key: &str, rows: &mut dyn Rows) {
-        self.take(key);
-        rows.delete(row_key(key));
+    fn delete(&mut self, key: Arc<str>) {
+        self.take(&key);
+        self.dirty.insert(key);
     }
 
-    fn take(&mut self, key: &str) -> Option<Seen> {
+    fn take(&mut self, key: &str) -> Option<(Arc<str>, Seen)> {
         let (key, seen) = self.seen.remove_entry(key)?;
         self.old.remove(&key);
         let kind = self.kind_of(&key);
         kind.bytes -= size(&key, &seen);
-        kind.by_use.remove(&(seen.used, key));
-        Some(seen)
+        kind.by_use.remove(&(seen.used, key.clone()));
+        Some((key, seen))
     }
 }
 
@@ -184,42 +199,48 @@ mod tests {
     fn forty() -> (Keys, BTreeMap<Vec<u8>, Vec<u8>>) {
         let (mut keys, mut rows) = (Keys::default(), BTreeMap::new());
         for time in 0..40 {
-            assert!(!keys.is_repeated(&will(39 - time), time, &mut rows));
+            assert!(!keys.is_repeated(&will(39 - time), time));
         }
+        keys.write_dirty(&mut rows);
         (keys, rows)
     }
 
     #[test]
     fn a_message_examines_only_the_oldest_key_while_that_is_kept() {
-        let (mut keys, mut rows) = forty();
+        let (mut keys, _) = forty();
         EXAMINED.set(0);
-        assert!(!keys.is_repeated(&will(40), 40, &mut rows));
+        assert!(!keys.is_repeated(&will(40), 40));
         assert_eq!(EXAMINED.get(), 1);
     }
 
     #[test]
     fn keys_are_dropped_after_a_week_a_few_at_a_time_in_the_order_of_their_text() {
         let (mut keys, mut rows) = forty();
-        assert!(keys.is_repeated(&will(0), KEPT, &mut rows));
+        assert!(keys.is_repeated(&will(0), KEPT));
+        keys.write_dirty(&mut rows);
         assert_eq!(rows.len(), 40);
-        assert!(keys.is_repeated(&will(0), KEPT + 40, &mut rows));
+        assert!(keys.is_repeated(&will(0), KEPT + 40));
+        keys.write_dirty(&mut rows);
         assert_eq!(rows.keys().nth(1), Some(&row_key("w:0:17").into_vec()));
-        assert!(keys.is_repeated(&will(20), KEPT + 40, &mut rows));
-        assert!(keys.is_repeated(&will(20), KEPT + 40, &mut rows));
+        assert!(keys.is_repeated(&will(20), KEPT + 40));
+        assert!(keys.is_repeated(&will(20), KEPT + 40));
+        keys.write_dirty(&mut rows);
         assert_eq!(rows.into_keys().collect::<Vec<_>>(), ["w:0:00", "w:0:20"].map(|key| row_key(key).into_vec()));
     }
 
     #[test]
     fn the_keys_that_were_unused_for_the_longest_time_make_room_for_their_own_kind() {
         let (mut keys, mut rows) = forty();
-        assert!(keys.is_repeated(&will(39), 40, &mut rows));
-        assert!(!keys.is_repeated(&Once { key: "q:c:1".into(), ..will(0) }, 0, &mut rows));
-        keys.shrink_to(keys.bytes() / 20, 40, &mut rows);
+        assert!(keys.is_repeated(&will(39), 40));
+        assert!(!keys.is_repeated(&Once { key: "q:c:1".into(), ..will(0) }, 0));
+        keys.shrink_to(keys.bytes() / 20, 40);
+        keys.write_dirty(&mut rows);
         assert_eq!(
             rows.keys().cloned().collect::<Vec<_>>(),
             ["q:c:1", "w:0:00", "w:0:39"].map(|key| row_key(key).into_vec())
         );
-        keys.shrink_to(0, 40, &mut rows);
+        keys.shrink_to(0, 40);
+        keys.write_dirty(&mut rows);
         assert!(rows.is_empty() && keys.seen.is_empty() && keys.bytes() == 0);
     }
 }

@@ -15,7 +15,7 @@ impl ShardState {
     /// Applies [`Operation::Recover`](super::Operation::Recover).
     pub(super) fn recover(&mut self, rows: &mut dyn Rows) -> Outcome {
         // Other shards give out the numbers of wills and QoS 2 publishes again, which are no repetitions then.
-        self.keys.shrink_to(0, self.header.time, rows);
+        self.keys.shrink_to(0, self.header.time);
         self.forget_unreleased();
         for (node, epoch) in self.epochs_with_connections() {
             self.node_down(node, epoch, rows);

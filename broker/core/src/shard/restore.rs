@@ -43,6 +43,7 @@ impl ShardState {
     /// change.
     pub(super) fn write_dirty(&mut self, rows: &mut dyn Rows) {
         rows.put(rows::key(b'm', &[]), rows::encode(&self.header));
+        self.keys.write_dirty(rows);
         let dirty = std::mem::take(&mut self.dirty);
         let inline = self.write_subscriptions(dirty.subscriptions, rows);
         for id in dirty.profiles.union(&inline) {

@@ -277,9 +277,9 @@ impl Inbox {
         removed
     }
 
-    /// Notes that the PUBREC for a slot is committed.
-    pub(super) fn set_received(&mut self, sequence: InboxSeq) {
-        self.slots.set_received(sequence);
+    /// Notes that the PUBREC for a slot is committed, and returns the slot as it was.
+    pub(super) fn set_received(&mut self, sequence: InboxSeq) -> Option<Slot> {
+        self.slots.set_received(sequence)
     }
 }
 

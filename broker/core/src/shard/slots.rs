@@ -74,9 +74,9 @@ impl Chunk {
         })
     }
 
-    /// Sets the flag in place, which does not change the length of its slot.
+    /// Sets the flag in place, which does not change the length of its slot. Returns the slot as it was.
     #[expect(clippy::expect_used, reason = "only `push` writes the bytes")]
-    fn set_received(&mut self, sequence: InboxSeq) {
+    fn set_received(&mut self, sequence: InboxSeq) -> Option<Slot> {
         let mut rest = self.bytes.as_mut_slice();
         while !rest.is_empty() {
             let ((offset, slot), behind): ((u64, Slot), _) =
@@ -85,10 +85,12 @@ impl Chunk {
             len = rest.len() - behind.len();
             (place, rest) = rest.split_at_mut(len);
             if self.first.get() + offset == sequence.get() {
-                postcard::to_slice(&(offset, Slot { received: true, ..slot }), place).expect("the slot had this place");
-                return;
+                let (received, slot) = (slot.received, Slot { received: true, ..slot });
+                postcard::to_slice(&(offset, &slot), place).expect("the slot had this place");
+                return Some(Slot { body: slot.body.wrapping_add(self.body), received, ..slot });
             }
         }
+        None
     }
 }
 
@@ -118,11 +120,9 @@ impl Slots {
         self.chunks.extend(Chunk::of([numbered]));
     }
 
-    /// Notes that the PUBREC for a slot is committed. Does nothing if there is no such slot.
-    pub(super) fn set_received(&mut self, sequence: InboxSeq) {
-        if let Some(chunk) = self.chunks.get_mut(self.position(sequence)) {
-            chunk.set_received(sequence);
-        }
+    /// Notes that the PUBREC for a slot is committed. Returns the slot as it was; `None` if there is no such slot.
+    pub(super) fn set_received(&mut self, sequence: InboxSeq) -> Option<Slot> {
+        self.chunks.get_mut(self.position(sequence))?.set_received(sequence)
     }
 
     /// Removes and returns the slots in the range for which `keep` returns `false`, oldest first.
@@ -249,7 +249,7 @@ mod tests {
             Step::Retain(low, high, every) => {
                 let range = InboxSeq::new(low)..=InboxSeq::new(high);
                 for sequence in (low..=high).map(InboxSeq::new) {
-                    slots.set_received(sequence);
+                    assert_eq!(slots.set_received(sequence).as_ref(), map.get(&sequence));
                     map.entry(sequence).and_modify(|slot| slot.received = true);
                 }
                 let keep = |sequence: InboxSeq, _: &Slot| !sequence.get().is_multiple_of(every);

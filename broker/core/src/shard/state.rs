@@ -94,6 +94,8 @@ pub struct ShardState {
     pub(super) share_ids: HashMap<Box<str>, ShareId>,
     /// All subscriptions; a share has one for all its members.
     pub(super) tree: Tree<SessionId, Options>,
+    /// Number of those with QoS 0.
+    pub(super) qos0_subscriptions: usize,
     /// Subscriptions per filter, counted by QoS: the source of the routes.
     pub(super) filters: BTreeMap<Box<str>, QosCounts>,
     /// Those of the filters that many sessions have.
@@ -202,7 +204,7 @@ impl ShardState {
             }
             Operation::DropExpired { session, owner, sequences } => self.drop_expired(session, owner, &sequences, rows),
             Operation::ForgetKeys { keep_bytes } => {
-                self.keys.shrink_to(keep_bytes, self.header.time, rows);
+                self.keys.shrink_to(keep_bytes, self.header.time);
                 Outcome::Done
             }
             Operation::Upgrade { level } => {
@@ -213,7 +215,7 @@ impl ShardState {
             Operation::Withdraw { client, holder } => self.withdraw(client, holder, rows),
             Operation::Sweep => Outcome::Done,
             Operation::Recover => self.recover(rows),
-            Operation::Refuse(once) => Outcome::Known(self.keys.refuse(&once, self.header.time, rows)),
+            Operation::Refuse(once) => Outcome::Known(self.keys.refuse(&once, self.header.time)),
             Operation::LimitSubscriptions { bytes } => self.limit_subscriptions(bytes, rows),
             Operation::LimitQueues(limits) => self.limit_queues(limits, rows),
             Operation::LimitUsers { queued_bytes } => self.limit_users(queued_bytes, rows),
@@ -324,6 +326,8 @@ impl ShardState {
     /// Adds a subscription of a session or a share to those that messages are matched with, or replaces it.
     pub(super) fn match_filter(&mut self, id: SessionId, filter: &Filter, options: Options) {
         let former = self.tree.insert(filter, id, options);
+        self.qos0_subscriptions += usize::from(is_qos0(options));
+        self.qos0_subscriptions -= usize::from(former.is_some_and(is_qos0));
         let counts = self.filters.entry(filter.as_str().into()).or_default();
         if counts.highest().is_none() {
             self.subscription_bytes += route_bytes(filter.as_str());
@@ -339,7 +343,8 @@ impl ShardState {
     /// Removes a subscription that was added with this QoS. That of a member of a share was not added.
     pub(super) fn forget_filter(&mut self, id: SessionId, filter: &str, qos: QoS) {
         if let Ok(parsed) = filter.parse::<Filter>() {
-            self.tree.remove(&parsed, &id);
+            let former = self.tree.remove(&parsed, &id);
+            self.qos0_subscriptions -= usize::from(former.is_some_and(is_qos0));
         }
         if let Some(counts) = self.filters.get_mut(filter) {
             let before = counts.total();
@@ -462,6 +467,10 @@ impl ShardState {
         self.queue_will(will, rows);
         Outcome::Known(true)
     }
+}
+
+fn is_qos0(options: Options) -> bool {
+    options.qos == QoS::AtMostOnce
 }
 
 /// Returns the filter that messages for a session are matched with; `None` for a shared subscription, whose messages go

@@ -19,7 +19,7 @@ const SUBSCRIPTION_WORK: usize = 4;
 const FILTER_BYTES_PER_WORK: usize = 128;
 /// Sessions whose holder is looked at in one unit of work.
 const LOOKS_PER_WORK: usize = 16;
-/// Unreleased packet ids that count as one unit of work.
+/// Unreleased packet ids, or numbers of an exactly-once key, that count as one unit of work.
 const IDS_PER_WORK: usize = 64;
 /// Levels of filters that a match compares in one unit of work.
 const STEPS_PER_WORK: usize = 8;
@@ -34,7 +34,10 @@ impl ShardState {
             session.map_or(0, |session| filter_work(session.profile.subscriptions.len(), session.filter_bytes))
         };
         1 + match operation {
-            Operation::Enqueue(Enqueue { publication, .. }) => self.matching_work(publication),
+            Operation::Enqueue(Enqueue { publication, .. }) => {
+                let numbers = publication.once.as_ref().map_or(0, |once| self.keys.numbers_of(&once.key));
+                self.matching_work(publication) + numbers / IDS_PER_WORK
+            }
             Operation::Subscribe { subscriptions, .. } => {
                 filter_work(subscriptions.len(), subscriptions.iter().map(|one| one.filter.len()).sum())
             }

@@ -1,34 +1,10 @@
 //! An entry costs what it changes, however much a session or a shard holds.
 
 use super::*;
-use crate::rows::Rows;
+use crate::rows::Metered;
 use crate::topic::any::{fastest, wildcards};
 
 const ROOMY: Limits = Limits { messages: 100_000, bytes: 1 << 30, subscriptions: 10_000 };
-
-/// Counts the changes of rows, and the bytes that they write.
-struct Metered<'a> {
-    rows: &'a mut Stored,
-    changes: usize,
-    bytes: usize,
-}
-
-impl Rows for Metered<'_> {
-    fn add(&mut self, key: crate::Key, value: Vec<u8>) {
-        self.put(key, value);
-    }
-
-    fn put(&mut self, key: crate::Key, value: Vec<u8>) {
-        self.changes += 1;
-        self.bytes += key.len() + value.len();
-        self.rows.put(key, value);
-    }
-
-    fn delete(&mut self, key: crate::Key) {
-        self.changes += 1;
-        self.rows.delete(key);
-    }
-}
 
 impl Shard {
     fn upgraded() -> Self {
@@ -440,4 +416,19 @@ fn the_work_of_a_qos_2_step_grows_with_the_unreleased_packet_ids_of_its_session(
     shard.state.apply(Entry { time: 0, operations: (1..=640).map(begin).collect() }, &mut shard.rows);
     let release = Operation::Release { client: "c".into(), owner, packet: 1 };
     assert_eq!([begin(1), release].map(|operation| shard.state.work(&operation)), [11, 11]);
+}
+
+/// Returns messages of a QoS 2 publisher that never releases its first packet id.
+fn unreleased(numbers: std::ops::Range<u64>) -> Vec<Operation> {
+    numbers.map(|number| once(1, number, number, 1)).collect()
+}
+
+#[test]
+fn an_entry_writes_the_numbers_of_a_qos_2_publisher_once_and_counts_them_as_work() {
+    let mut shard = Shard::upgraded();
+    shard.cost(unreleased(1..4000));
+    let (_, bytes) = shard.cost(unreleased(4000..4256));
+    assert!((8000..10_000).contains(&bytes), "{bytes}");
+    let work: usize = unreleased(4256..4512).iter().map(|operation| shard.state.work(operation)).sum();
+    assert!(work > ENTRY_WORK, "{work}");
 }

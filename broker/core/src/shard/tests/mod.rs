@@ -271,6 +271,18 @@ fn a_delayed_will_is_not_early_and_a_return_withdraws_it() {
 }
 
 #[test]
+fn a_copy_at_qos_0_follows_each_change_of_a_subscription() {
+    let mut shard = Shard::default();
+    let owner = shard.claim("c", 60, 1).owner;
+    for qos in [QoS::AtLeastOnce, QoS::AtMostOnce, QoS::AtMostOnce, QoS::AtLeastOnce, QoS::AtMostOnce] {
+        shard.subscribe("c", owner, "a", qos);
+        let mut copies = 0;
+        shard.state.qos0_matches("a", None, Qos0Receivers::SubscribedAtQos0, |_, _, _| copies += 1);
+        assert_eq!([copies, shard.state.qos0_subscriptions], [usize::from(qos == QoS::AtMostOnce); 2]);
+    }
+}
+
+#[test]
 fn a_route_is_the_highest_qos_and_goes_with_the_last_subscription() {
     let mut shard = Shard::default();
     let (one, two) = (shard.claim("one", 60, 1).owner, shard.claim("two", 60, 2).owner);
@@ -420,7 +432,13 @@ fn view(state: &ShardState) -> String {
     format!(
         "{} {sessions:?} {shares:?} {routes:?} {wills:?} {bytes:?} {:?}",
         state.time(),
-        (state.unreleased, state.session_bytes, state.user_quota(), users::queued_bytes(state))
+        (
+            state.unreleased,
+            state.qos0_subscriptions,
+            state.session_bytes,
+            state.user_quota(),
+            users::queued_bytes(state)
+        )
     )
 }
 
