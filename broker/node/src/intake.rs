@@ -64,12 +64,17 @@ impl Intake {
 
     /// Does the work of a frame, in this turn or the next.
     pub(crate) async fn handle<T>(&mut self, work: impl FnOnce() -> T) -> T {
+        self.begin_frame().await;
+        self.turn.run(work).await
+    }
+
+    /// Waits for the next turn if this one is over. It replaces [`handle`](Self::handle) for work that is too short to be timed.
+    pub(crate) async fn begin_frame(&mut self) {
         if self.is_turn_over() {
             let delay = self.end_turn().await;
             self.shedding.discount(delay);
         }
         self.taken += self.weight;
-        self.turn.run(work).await
     }
 
     /// Like [`handle`](Self::handle), for a QoS 0 message. Returns `None` if it is dropped.

@@ -276,7 +276,7 @@ impl Parts {
 fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
     spawn_leaders(node, inputs.leaders, inputs.judge, &inputs.fatal);
     for client in &node.router.shards {
-        let run = client.clone().run(node.network.clone(), node.router.sessions.clone(), node.tasks.shutdown().clone());
+        let run = client.clone().run(node.network.clone(), node.router.sessions.clone());
         node.tasks.spawn_lasting("shard client", node.tasks.scheduler().run(Class::Link, run));
     }
     node.handoff.spawn_tasks(&node.tasks);
@@ -363,7 +363,6 @@ fn spawn_leaders(node: &Node, inputs: Vec<LeaderInputs>, judge: WillJudge, fatal
             context: context.clone(),
             inbound: inputs.inbound,
             effects: inputs.effects,
-            shutdown: node.tasks.shutdown().clone(),
             order: 0,
         };
         node.tasks.spawn_lasting("shard leader", leader.run());

@@ -8,7 +8,6 @@ use covey_core::shard::{Operation, Outcome};
 use covey_supervise::sleep_period;
 use covey_types::NodeEpoch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
 
 use super::flow::Flow;
@@ -55,25 +54,16 @@ impl ShardClient {
         self.state.lock().search.as_ref().is_some_and(Search::is_long)
     }
 
-    /// Keeps a link to the leader until shutdown.
-    pub(crate) async fn run(
-        self: Arc<Self>,
-        dialer: Arc<impl ShardDialer>,
-        sink: Arc<impl DeliverySink>,
-        shutdown: CancellationToken,
-    ) {
+    /// Keeps a link to the leader. It never returns.
+    pub(crate) async fn run(self: Arc<Self>, dialer: Arc<impl ShardDialer>, sink: Arc<impl DeliverySink>) {
         loop {
             let pause = if self.state.lock().epoch.is_none() { 20 } else { 10 };
             tokio::select! {
-                () = shutdown.cancelled() => return,
                 () = self.serve(dialer.clone(), &*sink) => {}
                 never = self.report_members() => match never {},
             }
             self.state.lock().link = None;
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(Duration::from_millis(pause)) => {}
-            }
+            tokio::time::sleep(Duration::from_millis(pause)).await;
         }
     }
 
@@ -114,12 +104,20 @@ impl ShardClient {
                 flow.report_memory(sink.percent_used(), &to);
             }
             let is_qos0 = matches!(frame, FromShard::Qos0 { .. });
+            let is_answer = matches!(frame, FromShard::Enqueued { .. } | FromShard::Answer { .. });
             let work = || self.on_frame(frame, epoch, &to, &flow, sink);
-            if is_qos0 {
+            let is_open = if is_answer {
+                intake.begin_frame().await;
+                work()
+            } else if is_qos0 {
                 if intake.handle_qos0(work).await.is_none() {
                     sink.on_overrun();
                 }
-            } else if !intake.handle(work).await {
+                true
+            } else {
+                intake.handle(work).await
+            };
+            if !is_open {
                 return;
             }
         }

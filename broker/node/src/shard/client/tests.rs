@@ -76,7 +76,7 @@ async fn changes_of_members_wait_for_a_slow_link_and_only_the_latest_are_sent() 
     client.reset(Some(NodeEpoch::FIRST));
     let (to, mut link) = mpsc::unbounded_channel();
     let leader = Arc::new(SlowLeader(to));
-    tokio::spawn(client.clone().run(leader.clone(), leader, CancellationToken::new()));
+    tokio::spawn(client.clone().run(leader.clone(), leader));
     assert!(matches!(link.recv().await, Some((ToShard::Attach { .. }, _))));
     // 12 MB: more than the window takes.
     let shares: Vec<String> = (0..200).map(|number| format!("$share/{number}/{}", "a".repeat(60_000))).collect();
@@ -118,7 +118,7 @@ async fn a_new_leader_gets_a_disconnect_before_the_messages_and_a_broken_connect
     let _pending = client.claim(|_| claim_of("returned"), &AtomicU64::new(1), until, room);
     let (to, mut link) = mpsc::unbounded_channel();
     let leader = Arc::new(SlowLeader(to));
-    tokio::spawn(client.run(leader.clone(), leader, CancellationToken::new()));
+    tokio::spawn(client.run(leader.clone(), leader));
     let mut resent = Vec::new();
     while let Ok(Some((frame, _))) = tokio::time::timeout(Duration::from_secs(1), link.recv()).await {
         match frame {
@@ -145,7 +145,7 @@ async fn an_unreachable_shard_keeps_no_request_of_a_client_that_has_gone_but_its
         (ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0), Budget::new(0));
     client.reset(Some(NodeEpoch::FIRST));
     let sink = Arc::new(SlowLeader(mpsc::unbounded_channel().0));
-    tokio::spawn(client.clone().run(Arc::new(NoLeader), sink, CancellationToken::new()));
+    tokio::spawn(client.clone().run(Arc::new(NoLeader), sink));
     let owner = OwnerEpoch::FIRST;
     let unsubscribe = || Operation::Unsubscribe { client: "c".into(), owner, filters: Vec::new() };
     let _awaited = client.call(unsubscribe());
@@ -196,7 +196,7 @@ async fn other_tasks_run_between_frames_that_take_long() {
     client.reset(Some(NodeEpoch::FIRST));
     let (to, _link) = mpsc::unbounded_channel();
     let leader = Arc::new(CostlyFrames(to, AtomicU64::new(0)));
-    let mut running = std::pin::pin!(client.run(leader.clone(), leader.clone(), CancellationToken::new()));
+    let mut running = std::pin::pin!(client.run(leader.clone(), leader.clone()));
     for handled in 1..=10 {
         assert!(futures::poll!(&mut running).is_pending());
         assert_eq!(leader.1.load(Ordering::Relaxed), handled);
@@ -247,7 +247,7 @@ async fn qos_0_messages_that_have_held_a_link_up_for_a_second_are_dropped_until_
     let link = Mutex::new(Some(Link { to: LinkSender::Remote(to), from: from.boxed() }));
     let sink = Arc::new(Crowded { link, backlog: Backlog::new(Budget::new(1 << 20)), counts: Mutex::default() });
     let _waiting = sink.backlog.admit_qos0(200_000);
-    let mut running = std::pin::pin!(client.run(sink.clone(), sink.clone(), CancellationToken::new()));
+    let mut running = std::pin::pin!(client.run(sink.clone(), sink.clone()));
     for (messages, counts) in [(100, (11, 89)), (5, (16, 89))] {
         for _ in 0..messages {
             let (owner, (client, retain, identifiers, expiry, body)) = (OwnerEpoch::FIRST, Default::default());

@@ -32,7 +32,6 @@ use covey_raft::{Leadership, Pipeline, RaftGroups};
 use covey_supervise::ticks;
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 pub(crate) use context::LeaderContext;
@@ -98,8 +97,6 @@ pub(crate) struct Leader {
     pub inbound: mpsc::UnboundedReceiver<Inbound>,
     /// Effects of applied entries.
     pub effects: mpsc::UnboundedReceiver<Vec<Effect>>,
-    /// Stops the task.
-    pub shutdown: CancellationToken,
     /// Highest number of a route change that this process has used.
     pub order: u64,
 }
@@ -188,7 +185,7 @@ impl Former {
 }
 
 impl Leader {
-    /// Leads whenever this node is the group's leader, until shutdown.
+    /// Leads whenever this node is the group's leader. It never returns.
     pub(crate) async fn run(mut self) {
         let mut leadership = self.raft.leadership(GroupId::shard(self.shard));
         let mut changes = self.meta.changes();
@@ -204,7 +201,6 @@ impl Leader {
                 tokio::select! {
                     // Links that were opened meanwhile are kept if the next term can begin.
                     biased;
-                    () = self.shutdown.cancelled() => return,
                     () = Former::finish(&mut former) => {}
                     _ = leadership.changed() => {}
                     _ = self.effects.recv() => {}
@@ -223,7 +219,6 @@ impl Leader {
             let reports_end = current.shares.reports_end();
             current.deliveries.advance(current.batch.time());
             let input = tokio::select! {
-                () = self.shutdown.cancelled() => return,
                 _ = leadership.changed() => continue,
                 Some(inbound) = self.inbound.recv() => Input::Inbound(inbound),
                 Some(effects) = self.effects.recv() => Input::Effects(effects),
@@ -242,10 +237,7 @@ impl Leader {
             self.gather_frames(&input).await;
             if !turn.run(|| self.take_turn(current, input)).await {
                 former = self.end(&mut term);
-                tokio::select! {
-                    () = self.shutdown.cancelled() => return,
-                    () = tokio::time::sleep(REENTRY_DELAY) => {}
-                }
+                tokio::time::sleep(REENTRY_DELAY).await;
             }
         }
     }

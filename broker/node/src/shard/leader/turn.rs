@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use covey_core::shard::{Effect, Operation, Slot};
+use futures::FutureExt as _;
 use tokio::time::Instant;
 
 use super::batch::{Completed, MAX_OPERATIONS, Waiter};
@@ -56,7 +57,8 @@ impl Leader {
 
     /// Does one turn. Returns `false` if the term has to end.
     pub(super) fn take_turn(&mut self, term: &mut Term, input: Input) -> bool {
-        if !self.on_input(term, input) {
+        let partner = self.partner_of(term, &input);
+        if !std::iter::once(input).chain(partner).all(|input| self.on_input(term, input)) {
             return false;
         }
         // The batch grows with the load. A QoS 0 message is matched here, and can match thousands of filters.
@@ -71,6 +73,15 @@ impl Leader {
         term.frame_delay.note_turn(self.inbound.len(), began);
         self.finish_turn(term);
         true
+    }
+
+    /// An applied entry sends its effects and its outcomes. Returns the second of them if it is ready, so that both take one turn.
+    fn partner_of(&mut self, term: &mut Term, input: &Input) -> Option<Input> {
+        match input {
+            Input::Effects(_) => term.batch.next().now_or_never().map(Input::Completed),
+            Input::Completed(_) => self.effects.try_recv().ok().map(Input::Effects),
+            _ => None,
+        }
     }
 
     fn on_input(&self, term: &mut Term, input: Input) -> bool {
