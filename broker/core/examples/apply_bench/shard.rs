@@ -11,12 +11,13 @@ use covey_core::shard::{
     BOUNDED_FILTERS, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
     SenderSeq, ShardState, Subscription, WantRetained,
 };
-use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
+use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 
 use crate::Collected;
 
 /// Most operations that a leader puts into an entry.
 const MAX_OPERATIONS: usize = 256;
+const DEEP: &str = "a/a/a/a/a/a/a/a";
 const NODE: NodeId = NodeId::new(1);
 
 /// Applies the operations, and returns the times of the longest entry and of all.
@@ -73,6 +74,24 @@ fn ten_thousand_filters(client: u64) -> Vec<String> {
     (0..10_000).map(|number| format!("site/{client}/{number}/+/x")).collect()
 }
 
+/// Returns 511 filters that match [`DEEP`].
+fn overlapping(_: u64) -> Vec<String> {
+    let filter =
+        |depth, bits: u32| (0..depth).map(|level| if bits >> level & 1 == 0 { "a/" } else { "+/" }).collect::<String>();
+    (0..=8).flat_map(|depth: u32| (0..1 << depth).map(move |bits| filter(depth, bits) + "#")).collect()
+}
+
+/// Gives each subscription the highest identifier.
+fn with_identifiers(mut operations: Vec<Operation>) -> Vec<Operation> {
+    for operation in &mut operations {
+        let Operation::Subscribe { subscriptions, .. } = operation else { continue };
+        for subscription in subscriptions {
+            subscription.options.identifier = Some(268_435_455);
+        }
+    }
+    operations
+}
+
 fn messages(count: u64, topic: &str, retained_index: Option<u64>) -> Vec<Operation> {
     let publication = Publication {
         topic: topic.into(),
@@ -122,6 +141,13 @@ pub(crate) fn report() {
     measure("256 retained messages for one of them, which awaits others", |part| {
         (subscribed(part), messages(256, "site/1/0/a/x", Some(1)))
     });
+    let backlog =
+        |part| vec![claims(1, 0), with_identifiers(subscribes(1, part, overlapping)), messages(2048, DEEP, None)];
+    measure("2,048 messages with 511 subscription identifiers each are acknowledged", |part| {
+        let (client, owner, ranges) = ("1".into(), OwnerEpoch::new(1), vec![(InboxSeq::FIRST, InboxSeq::new(2047))]);
+        (backlog(part), vec![Operation::Acknowledge { client, owner, ranges }])
+    });
+    measure("their session ends instead", |part| (backlog(part), claims(1, 1)));
     measure("the node of 12,500 sessions is down", |_| {
         (vec![claims(12_500, 0)], vec![Operation::NodeDown { node: NODE, epoch: NodeEpoch::FIRST }])
     });

@@ -4,6 +4,7 @@ use covey_types::{InboxSeq, OwnerEpoch};
 
 use super::command::Outcome;
 use super::session::{SessionId, Slot, slot_key};
+use super::slots::Removed;
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
 
@@ -48,12 +49,7 @@ impl ShardState {
     }
 
     /// Deletes the rows of slots that were removed from an inbox, and the bodies to which no other slot refers.
-    pub(super) fn forget_slots(
-        &mut self,
-        id: SessionId,
-        removed: impl IntoIterator<Item = (InboxSeq, Slot)>,
-        rows: &mut dyn Rows,
-    ) {
+    pub(super) fn forget_slots(&mut self, id: SessionId, removed: Removed, rows: &mut dyn Rows) {
         let mut freed = 0;
         for (sequence, slot) in removed {
             rows.delete(slot_key(id, sequence));
@@ -77,7 +73,7 @@ impl ShardState {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
         let Some(slot) = session.inbox.set_received(sequence) else { return Outcome::Known(false) };
         if !slot.received {
-            self.bodies.release(&slot, rows);
+            self.bodies.release(&slot.summary(), rows);
             rows.put(slot_key(id, sequence), rows::encode(&Slot { received: true, ..slot }));
         }
         Outcome::Known(true)

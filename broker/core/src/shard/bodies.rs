@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::session::Slot;
+use super::session::Summary;
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
 
@@ -150,7 +150,7 @@ impl Bodies {
     }
 
     /// Releases the reference of a slot, which must have one; the last reference deletes the row.
-    pub(super) fn release(&mut self, slot: &Slot, rows: &mut dyn Rows) {
+    pub(super) fn release(&mut self, slot: &Summary, rows: &mut dyn Rows) {
         if let Some(held) = self.held.get_mut(&slot.body).filter(|held| held.references > 1) {
             held.references -= 1;
             return;

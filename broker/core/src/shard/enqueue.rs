@@ -177,7 +177,7 @@ impl ShardState {
                 identifiers: matched.identifiers,
             };
             references.size = slot.size;
-            let (row, index_bytes) = (rows::encode(&slot), slot.index_bytes());
+            let (row, index_bytes) = (rows::encode(&slot), slot.summary().index_bytes());
             let sequence = inbox.push(slot);
             self.slot_bytes += index_bytes;
             self.update_queued_bytes(id, |bytes| bytes + u64::from(references.size));
@@ -203,7 +203,7 @@ impl ShardState {
         client: &str,
         owner: OwnerEpoch,
         filter: &str,
-        messages: Vec<Publication>,
+        mut messages: Vec<Publication>,
         last: bool,
         rows: &mut dyn Rows,
     ) -> Outcome {
@@ -211,21 +211,20 @@ impl ShardState {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
         let Some(options) = session.profile.subscriptions.get(filter).copied() else { return Outcome::Known(false) };
         let Some(awaited) = session.awaiting.get(filter) else { return Outcome::Known(false) };
-        let live = awaited.live.clone();
+        let position = messages.last().filter(|_| keeps_position && !last).map(|message| message.topic.clone());
+        messages.retain(|message| awaited.live.is_newer(&message.topic, message.retained_index));
         if last {
             self.change_awaiting(id, |awaiting| awaiting.remove(filter));
-        } else if let Some(message) = messages.last().filter(|_| keeps_position) {
-            self.note_position(id, filter, &message.topic);
+        } else if let Some(topic) = position {
+            self.note_position(id, filter, &topic);
         }
         self.dirty.subscriptions.insert((id, filter.into()));
         let mut missed = 0;
         for message in messages {
-            if live.is_newer(&message.topic, message.retained_index) {
-                // [MQTT-3.3.1-8] of MQTT 3.1.1: a retained message for a new subscription is sent with the retain flag.
-                let matched = Match { retain_as_published: true, ..options.into() };
-                let message = Publication { retain: true, ..message };
-                missed += u64::from(self.store(message, Matches::from_iter([(id, matched)]), true, rows) == 0);
-            }
+            // [MQTT-3.3.1-8] of MQTT 3.1.1: a retained message for a new subscription is sent with the retain flag.
+            let matched = Match { retain_as_published: true, ..options.into() };
+            let message = Publication { retain: true, ..message };
+            missed += u64::from(self.store(message, Matches::from_iter([(id, matched)]), true, rows) == 0);
         }
         if missed > 0 {
             self.effects.push(Effect::Missed(missed));

@@ -255,7 +255,7 @@ fn rows(samples: &mut Samples) {
     samples.add("row.s", &profile);
     samples.add("row.s.offline", &Profile { holder: None, durable: true, will: None, ..profile });
     samples.add("row.n", &Counters { next: InboxSeq::new(1058), missed: 1059 });
-    let slot = Slot {
+    let slot: Slot = Slot {
         body: 1060,
         size: 1061,
         qos: QoS::ExactlyOnce,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Outcome, Will};
 use super::session::Profile;
-use super::session::{SessionId, Slot};
+use super::session::{SessionId, Summary};
 use super::state::ShardState;
 use crate::rows::{self, Rows};
 use crate::subscriptions::{route_bytes, subscription_bytes};
@@ -51,10 +51,10 @@ pub struct QueueLimits {
     pub all: u64,
 }
 
-impl Slot {
+impl Summary {
     /// Returns the bytes of memory that the slot is charged.
     pub(super) fn index_bytes(&self) -> u64 {
-        SLOT_BYTES + size_of_val(self.identifiers.as_slice()) as u64
+        SLOT_BYTES + (self.identifiers * size_of::<u32>()) as u64
     }
 }
 

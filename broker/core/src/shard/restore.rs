@@ -182,7 +182,7 @@ impl ShardState {
         if !slot.received {
             self.bodies.found(slot.body, slot.size);
         }
-        self.slot_bytes += slot.index_bytes();
+        self.slot_bytes += slot.summary().index_bytes();
         self.discarded.entry(id).or_default().put_back(InboxSeq::new(sequence), slot);
         Ok(())
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::awaiting::Awaiting;
 use super::command::Will;
-use super::slots::{Numbered, Slots};
+use super::slots::{Removed, Slots};
 use crate::rows;
 use crate::subscriptions::Options;
 
@@ -75,7 +75,7 @@ pub struct Profile {
 
 /// Value of a row `i`: a message in an inbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slot {
+pub struct Slot<I = Vec<u32>> {
     /// Id of the message's body.
     pub body: u64,
     /// Bytes that the inbox is charged for it.
@@ -87,7 +87,24 @@ pub struct Slot {
     /// PUBREC is committed: the body is released and only PUBREL is sent.
     pub received: bool,
     /// Subscription identifiers.
-    pub identifiers: Vec<u32>,
+    pub identifiers: I,
+}
+
+/// A slot with only the number of its subscription identifiers.
+pub(super) type Summary = Slot<usize>;
+
+impl<I> Slot<I> {
+    /// Returns the slot with its identifiers in another form.
+    pub(super) fn with<J>(&self, identifiers: J) -> Slot<J> {
+        let Self { body, size, qos, retain, received, .. } = *self;
+        Slot { body, size, qos, retain, received, identifiers }
+    }
+}
+
+impl Slot {
+    pub(super) fn summary(&self) -> Summary {
+        self.with(self.identifiers.len())
+    }
 }
 
 /// Value of a row `n`: counters that must survive the removal of slots.
@@ -234,6 +251,11 @@ impl Inbox {
         self.slots.first().unwrap_or(self.counters.next)
     }
 
+    /// Returns a sequence number from which on no slot has the retain flag. Replicas may differ in it after a restart.
+    pub fn end_of_retained(&self) -> InboxSeq {
+        self.slots.end_of_retained()
+    }
+
     /// Returns the sequence number that the next message gets.
     pub fn next(&self) -> InboxSeq {
         self.counters.next
@@ -255,24 +277,24 @@ impl Inbox {
     }
 
     /// Removes and returns the slots between `low` and `high`, both inclusive.
-    pub(super) fn remove_range(&mut self, low: InboxSeq, high: InboxSeq) -> Vec<Numbered> {
+    pub(super) fn remove_range(&mut self, low: InboxSeq, high: InboxSeq) -> Removed {
         let removed = self.slots.retain(low..=high, |_, _| false);
         self.uncharge(removed)
     }
 
     /// Removes and returns the oldest slots, at most `count`.
-    pub(super) fn remove_oldest(&mut self, count: usize) -> Vec<Numbered> {
-        let last = self.from(InboxSeq::FIRST).take(count).last();
-        last.map(|(last, _)| self.remove_range(InboxSeq::FIRST, last)).unwrap_or_default()
+    pub(super) fn remove_oldest(&mut self, count: usize) -> Removed {
+        let last = self.slots.sequences().take(count).last();
+        last.map(|last| self.remove_range(InboxSeq::FIRST, last)).unwrap_or_default()
     }
 
     /// Removes and returns the slots with these ascending sequence numbers, if `may_go` returns true for them.
-    pub(super) fn remove(&mut self, sequences: &[InboxSeq], may_go: impl Fn(&Slot) -> bool) -> Vec<Numbered> {
+    pub(super) fn remove(&mut self, sequences: &[InboxSeq], may_go: impl Fn(&Summary) -> bool) -> Removed {
         let removed = self.slots.remove(sequences, may_go);
         self.uncharge(removed)
     }
 
-    fn uncharge(&mut self, removed: Vec<Numbered>) -> Vec<Numbered> {
+    fn uncharge(&mut self, removed: Removed) -> Removed {
         self.bytes = self.bytes.saturating_sub(removed.iter().map(|(_, slot)| u64::from(slot.size)).sum());
         removed
     }

@@ -1,7 +1,8 @@
 //! The slots of an inbox, packed (docs/adr/0037-packed-queues.md).
 //!
 //! Every replica has the slots of all queues in memory. Neighbours in a queue have similar sequence numbers and body ids, so a chunk stores
-//! only the differences to its first slot, and a slot takes about 10 bytes. The encoding never leaves the process.
+//! only the differences to its first slot, and a slot takes about 10 bytes, and 4 more for each subscription identifier. The encoding never
+//! leaves the process.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,14 +10,14 @@ use std::ops::RangeInclusive;
 
 use covey_types::InboxSeq;
 
-use super::session::Slot;
+use super::session::{Slot, Summary};
 use crate::capacity::Shrink as _;
 
 /// Bytes from which a chunk takes no further slot. A look at a slot decodes its chunk up to there, and a removal encodes it again.
 const CHUNK_BYTES: usize = 240;
 
-/// A slot with its sequence number.
-pub(super) type Numbered = (InboxSeq, Slot);
+/// Slots that were removed, with their sequence numbers.
+pub(super) type Removed = Vec<(InboxSeq, Summary)>;
 
 /// Slots in the order of their sequence numbers. Numbers may be missing, since acknowledgements come in any order.
 #[derive(Default)]
@@ -24,6 +25,8 @@ pub(super) struct Slots {
     chunks: VecDeque<Chunk>,
     /// Number of slots.
     len: usize,
+    /// Sequence number behind the last slot that was added with the retain flag.
+    end_of_retained: InboxSeq,
 }
 
 /// One or more consecutive slots.
@@ -34,18 +37,34 @@ struct Chunk {
     last: InboxSeq,
     /// Body id of the first slot.
     body: u64,
-    /// The slots in postcard, with sequence numbers relative to `first` and body ids relative to `body`.
+    /// The slots in postcard, with sequence numbers relative to `first` and body ids relative to `body`. Its identifiers follow each.
     bytes: Vec<u8>,
+}
+
+/// A slot of a chunk. Its subscription identifiers are not decoded: there may be thousands, and a removal does not need them.
+struct Packed<'a> {
+    sequence: InboxSeq,
+    slot: Summary,
+    identifiers: &'a [Identifier],
+}
+
+/// A subscription identifier in a chunk.
+type Identifier = [u8; size_of::<u32>()];
+
+impl Packed<'_> {
+    fn decode(&self) -> (InboxSeq, Slot) {
+        (self.sequence, self.slot.with(self.identifiers.iter().copied().map(u32::from_ne_bytes).collect()))
+    }
 }
 
 impl Chunk {
     /// Returns a chunk with these slots; `None` if there are none.
-    fn of(slots: impl IntoIterator<Item = Numbered>) -> Option<Self> {
+    fn of<'a>(slots: impl IntoIterator<Item = Packed<'a>>) -> Option<Self> {
         let mut slots = slots.into_iter().peekable();
-        let (first, slot) = slots.peek()?;
-        let mut chunk = Self { first: *first, last: *first, body: slot.body, bytes: Vec::new() };
-        for numbered in slots {
-            chunk.push(numbered);
+        let first = slots.peek()?;
+        let mut chunk = Self { first: first.sequence, last: first.sequence, body: first.slot.body, bytes: Vec::new() };
+        for packed in slots {
+            chunk.push(&packed);
         }
         Some(chunk)
     }
@@ -54,43 +73,46 @@ impl Chunk {
         clippy::expect_used,
         reason = "postcard fails on a full buffer or on a sequence without length; there is neither"
     )]
-    fn push(&mut self, (sequence, slot): Numbered) {
-        let relative = (sequence.since(self.first), Slot { body: slot.body.wrapping_sub(self.body), ..slot });
+    fn push(&mut self, packed: &Packed<'_>) {
         self.bytes =
-            postcard::to_extend(&relative, std::mem::take(&mut self.bytes)).expect("a vector takes every value");
-        self.last = sequence;
+            postcard::to_extend(&self.relative(packed.sequence, &packed.slot), std::mem::take(&mut self.bytes))
+                .expect("a vector takes every value");
+        self.bytes.extend_from_slice(packed.identifiers.as_flattened());
+        self.last = packed.sequence;
     }
 
+    /// Returns what precedes the identifiers of a slot.
+    fn relative(&self, sequence: InboxSeq, slot: &Summary) -> (u64, Summary) {
+        (sequence.since(self.first), Summary { body: slot.body.wrapping_sub(self.body), ..*slot })
+    }
+
+    /// Returns the slots, each behind the index of its first byte.
     #[expect(clippy::expect_used, reason = "only `push` writes the bytes")]
-    fn iter(&self) -> impl Iterator<Item = Numbered> {
+    fn iter(&self) -> impl Iterator<Item = (usize, Packed<'_>)> {
         let mut rest = self.bytes.as_slice();
         std::iter::from_fn(move || {
             if rest.is_empty() {
                 return None;
             }
-            let (offset, slot): (u64, Slot);
-            ((offset, slot), rest) = postcard::take_from_bytes(rest).expect("a chunk has whole slots");
-            Some((InboxSeq::new(self.first.get() + offset), Slot { body: slot.body.wrapping_add(self.body), ..slot }))
+            let index = self.bytes.len() - rest.len();
+            let ((offset, slot), behind): ((u64, Summary), _) =
+                postcard::take_from_bytes(rest).expect("a chunk has whole slots");
+            let identifiers;
+            (identifiers, rest) = behind.split_at(slot.identifiers * size_of::<Identifier>());
+            let sequence = InboxSeq::new(self.first.get() + offset);
+            let slot = Summary { body: slot.body.wrapping_add(self.body), ..slot };
+            Some((index, Packed { sequence, slot, identifiers: identifiers.as_chunks().0 }))
         })
     }
 
     /// Sets the flag in place, which does not change the length of its slot. Returns the slot as it was.
     #[expect(clippy::expect_used, reason = "only `push` writes the bytes")]
     fn set_received(&mut self, sequence: InboxSeq) -> Option<Slot> {
-        let mut rest = self.bytes.as_mut_slice();
-        while !rest.is_empty() {
-            let ((offset, slot), behind): ((u64, Slot), _) =
-                postcard::take_from_bytes(rest).expect("a chunk has whole slots");
-            let (len, place);
-            len = rest.len() - behind.len();
-            (place, rest) = rest.split_at_mut(len);
-            if self.first.get() + offset == sequence.get() {
-                let (received, slot) = (slot.received, Slot { received: true, ..slot });
-                postcard::to_slice(&(offset, &slot), place).expect("the slot had this place");
-                return Some(Slot { body: slot.body.wrapping_add(self.body), received, ..slot });
-            }
-        }
-        None
+        let (index, packed) = self.iter().find(|(_, packed)| packed.sequence == sequence)?;
+        let (_, before) = packed.decode();
+        let after = self.relative(sequence, &Summary { received: true, ..packed.slot });
+        postcard::to_slice(&after, self.bytes.get_mut(index..)?).expect("the slot had this place");
+        Some(before)
     }
 }
 
@@ -104,20 +126,36 @@ impl Slots {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
+    /// Returns a sequence number from which on no slot has the retain flag.
+    pub(super) fn end_of_retained(&self) -> InboxSeq {
+        self.end_of_retained
+    }
+
+    /// Returns the sequence numbers, oldest first.
+    pub(super) fn sequences(&self) -> impl Iterator<Item = InboxSeq> {
+        self.chunks.iter().flat_map(Chunk::iter).map(|(_, packed)| packed.sequence)
+    }
+
     /// Slots with a sequence number of at least `from`, oldest first.
-    pub(super) fn from(&self, from: InboxSeq) -> impl Iterator<Item = Numbered> {
-        self.chunks.range(self.position(from)..).flat_map(Chunk::iter).skip_while(move |(sequence, _)| *sequence < from)
+    pub(super) fn from(&self, from: InboxSeq) -> impl Iterator<Item = (InboxSeq, Slot)> {
+        let slots = self.chunks.range(self.position(from)..).flat_map(Chunk::iter);
+        slots.skip_while(move |(_, packed)| packed.sequence < from).map(|(_, packed)| packed.decode())
     }
 
     /// Appends a slot. Its sequence number must be above all others.
-    pub(super) fn push(&mut self, numbered: Numbered) {
+    pub(super) fn push(&mut self, (sequence, slot): (InboxSeq, Slot)) {
         self.len += 1;
+        if slot.retain {
+            self.end_of_retained = sequence.next();
+        }
+        let identifiers: Vec<Identifier> = slot.identifiers.iter().copied().map(u32::to_ne_bytes).collect();
+        let packed = Packed { sequence, slot: slot.summary(), identifiers: &identifiers };
         match self.chunks.back_mut() {
-            Some(chunk) if chunk.bytes.len() < CHUNK_BYTES => return chunk.push(numbered),
+            Some(chunk) if chunk.bytes.len() < CHUNK_BYTES => return chunk.push(&packed),
             Some(full) => full.bytes.shrink_to_fit(),
             None => {}
         }
-        self.chunks.extend(Chunk::of([numbered]));
+        self.chunks.extend(Chunk::of([packed]));
     }
 
     /// Notes that the PUBREC for a slot is committed. Returns the slot as it was; `None` if there is no such slot.
@@ -129,15 +167,15 @@ impl Slots {
     pub(super) fn retain(
         &mut self,
         range: RangeInclusive<InboxSeq>,
-        mut keep: impl FnMut(InboxSeq, &Slot) -> bool,
-    ) -> Vec<Numbered> {
+        mut keep: impl FnMut(InboxSeq, &Summary) -> bool,
+    ) -> Removed {
         let (mut position, mut removed) = (self.position(*range.start()), Vec::new());
         while let Some(chunk) = self.chunks.get_mut(position).filter(|chunk| chunk.first <= *range.end()) {
-            let kept = chunk.iter().filter_map(|(sequence, slot)| {
-                if !range.contains(&sequence) || keep(sequence, &slot) {
-                    return Some((sequence, slot));
+            let kept = chunk.iter().filter_map(|(_, packed)| {
+                if !range.contains(&packed.sequence) || keep(packed.sequence, &packed.slot) {
+                    return Some(packed);
                 }
-                removed.push((sequence, slot));
+                removed.push((packed.sequence, packed.slot));
                 None
             });
             if let Some(rest) = Chunk::of(kept) {
@@ -154,7 +192,7 @@ impl Slots {
 
     /// Removes and returns the slots with these ascending sequence numbers, if `may_go` returns true for them. It decodes only
     /// chunks that can have one of them.
-    pub(super) fn remove(&mut self, mut sequences: &[InboxSeq], may_go: impl Fn(&Slot) -> bool) -> Vec<Numbered> {
+    pub(super) fn remove(&mut self, mut sequences: &[InboxSeq], may_go: impl Fn(&Summary) -> bool) -> Removed {
         let mut removed = Vec::new();
         while let Some(&first) = sequences.first()
             && let Some(last) = self.chunks.get(self.position(first)).map(|chunk| chunk.last)
@@ -234,8 +272,19 @@ mod tests {
         assert!(slots.len() == 1 && slots.chunks.capacity() <= 8, "{}", slots.chunks.capacity());
     }
 
+    #[test]
+    fn the_end_of_the_retained_messages_does_not_move_with_other_ones() {
+        let mut slots = Slots::default();
+        for (body, retain, end) in [(0, false, 0), (1, true, 2), (2, false, 2), (3, true, 4)] {
+            let slot = Slot { body, size: 1, qos: QoS::AtLeastOnce, retain, received: false, identifiers: vec![] };
+            slots.push((InboxSeq::new(body), slot));
+            assert_eq!(slots.end_of_retained().get(), end);
+        }
+    }
+
     /// Does the step to both, and returns what each has removed.
-    fn take(step: Step, slots: &mut Slots, map: &mut BTreeMap<InboxSeq, Slot>) -> [Vec<Numbered>; 2] {
+    fn take(step: Step, slots: &mut Slots, map: &mut BTreeMap<InboxSeq, Slot>) -> [Removed; 2] {
+        let summary = |(sequence, slot): (InboxSeq, Slot)| (sequence, slot.summary());
         match step {
             Step::Push(count, mut slot, distance) => {
                 for _ in 0..count {
@@ -252,14 +301,16 @@ mod tests {
                     assert_eq!(slots.set_received(sequence).as_ref(), map.get(&sequence));
                     map.entry(sequence).and_modify(|slot| slot.received = true);
                 }
-                let keep = |sequence: InboxSeq, _: &Slot| !sequence.get().is_multiple_of(every);
-                let goes = |sequence: &InboxSeq, slot: &mut Slot| range.contains(sequence) && !keep(*sequence, slot);
-                [slots.retain(range.clone(), keep), map.extract_if(.., goes).collect()]
+                let keep = |sequence: InboxSeq, _: &Summary| !sequence.get().is_multiple_of(every);
+                let goes = |sequence: &InboxSeq, slot: &mut Slot| {
+                    range.contains(sequence) && !keep(*sequence, &slot.summary())
+                };
+                [slots.retain(range.clone(), keep), map.extract_if(.., goes).map(summary).collect()]
             }
             Step::Remove(named) => {
                 let named: Vec<InboxSeq> = named.into_iter().map(InboxSeq::new).collect();
                 let goes = |sequence: &InboxSeq, slot: &mut Slot| named.contains(sequence) && !slot.received;
-                [slots.remove(&named, |slot| !slot.received), map.extract_if(.., goes).collect()]
+                [slots.remove(&named, |slot| !slot.received), map.extract_if(.., goes).map(summary).collect()]
             }
         }
     }
@@ -272,8 +323,10 @@ mod tests {
                 let [removed, expected] = take(step, &mut slots, &mut map);
                 prop_assert_eq!(removed, expected);
                 prop_assert_eq!((slots.len(), slots.first()), (map.len(), map.keys().next().copied()));
+                prop_assert!(slots.sequences().eq(map.keys().copied()));
+                prop_assert!(map.range(slots.end_of_retained()..).all(|(_, slot)| !slot.retain));
                 for from in [InboxSeq::FIRST, InboxSeq::new(from)] {
-                    let expected: Vec<Numbered> = map.range(from..).map(|(sequence, slot)| (*sequence, slot.clone())).collect();
+                    let expected: Vec<_> = map.range(from..).map(|(sequence, slot)| (*sequence, slot.clone())).collect();
                     prop_assert_eq!(slots.from(from).collect::<Vec<_>>(), expected);
                 }
             }

@@ -149,7 +149,7 @@ impl HeldCopies {
 
 impl Held {
     /// Takes the messages that may be sent now.
-    fn release(&mut self, term: &mut Term, id: SessionId, session: &Session) -> Vec<HeldCopy> {
+    fn release(&mut self, term: &Term, id: SessionId, session: &Session) -> Vec<HeldCopy> {
         if self.copies.front().is_some_and(|copy| copy.behind.is_none())
             && let Some(end) = end_of_retained(term, id, session)
         {
@@ -287,12 +287,13 @@ impl Leader {
     }
 }
 
-/// Returns the sequence number behind the last retained message of the inbox; `None` while more are being read or committed.
-fn end_of_retained(term: &mut Term, id: SessionId, session: &Session) -> Option<InboxSeq> {
+/// Returns a sequence number behind all retained messages of the inbox; `None` while more are being read or committed, or
+/// if no holder is attached.
+fn end_of_retained(term: &Term, id: SessionId, session: &Session) -> Option<InboxSeq> {
     if term.readings.is_reading(&session.profile.client) {
         return None;
     }
-    term.deliveries.end_of_retained(id, session)
+    term.deliveries.link_of(id).map(|_| session.inbox.end_of_retained())
 }
 
 #[cfg(test)]

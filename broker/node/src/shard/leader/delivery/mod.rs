@@ -50,10 +50,6 @@ struct Outgoing {
     read_window: Budget,
     /// True while the session is in `postponed`.
     is_postponed: bool,
-    /// Sequence number up to which the inbox was searched for messages with the retain flag.
-    searched: InboxSeq,
-    /// Sequence number behind the last one that was found.
-    end_of_retained: InboxSeq,
 }
 
 impl Outgoing {
@@ -170,8 +166,6 @@ impl Deliveries {
                     unreceived: Vec::new(),
                     read_window: self.read_windows.entry(link).or_insert_with(window).clone(),
                     is_postponed: false,
-                    searched: session.inbox.head(),
-                    end_of_retained: session.inbox.head(),
                 },
             );
         }
@@ -302,18 +296,6 @@ impl Deliveries {
     /// Returns the link and the owner epoch to which deliveries of the session go; `None` if no holder is attached.
     pub(super) fn link_of(&self, id: SessionId) -> Option<(LinkId, OwnerEpoch)> {
         self.sessions.get(&id).map(|outgoing| (outgoing.link, outgoing.owner))
-    }
-
-    /// Returns a sequence number from which on the inbox has no unsent message with the retain flag; `None` if no holder is
-    /// attached. Each message is looked at once.
-    pub(super) fn end_of_retained(&mut self, id: SessionId, session: &Session) -> Option<InboxSeq> {
-        let outgoing = self.sessions.get_mut(&id)?;
-        let unseen = session.inbox.from(outgoing.searched.max(outgoing.next));
-        if let Some((last, _)) = unseen.filter(|(_, slot)| slot.retain).last() {
-            outgoing.end_of_retained = last.next();
-        }
-        outgoing.searched = session.inbox.next();
-        Some(outgoing.end_of_retained)
     }
 
     /// Returns whether no message of the inbox below `end` is still to be sent to the holder.
