@@ -50,7 +50,7 @@ pub(super) struct Awaited {
 pub(super) type StoredSubscription = (Options, Option<(LiveIndexes, Option<Box<str>>)>);
 
 impl Awaited {
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.live.bytes() + self.position_bytes()
     }
 

@@ -168,7 +168,7 @@ fn is_old(used: u64, now: u64) -> bool {
 }
 
 /// Returns the key that has the refused numbers of another one. If it is dropped first, those count as new, and never as queued.
-fn refusals_of(key: &str) -> String {
+pub(super) fn refusals_of(key: &str) -> String {
     ["r:", key].concat()
 }
 

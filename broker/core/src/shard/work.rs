@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use covey_codec::QoS;
 
-use super::command::{Claim, End, Enqueue, Operation, Publication};
+use super::awaiting::Awaited;
+use super::command::{Claim, End, Enqueue, Join, Operation, Publication};
+use super::keys::refusals_of;
 use super::state::ShardState;
 use crate::topic::Name;
 
@@ -35,6 +37,7 @@ impl ShardState {
         };
         1 + match operation {
             Operation::Enqueue(Enqueue { publication, .. }) => {
+                // An entry writes the row of a key once, but each of its messages may have another key.
                 let numbers = publication.once.as_ref().map_or(0, |once| self.keys.numbers_of(&once.key));
                 self.matching_work(publication) + numbers / IDS_PER_WORK
             }
@@ -56,7 +59,19 @@ impl ShardState {
             Operation::AcknowledgeShared { sequences, .. } | Operation::DropExpired { sequences, .. } => {
                 sequences.len()
             }
-            Operation::DeliverRetained { messages, .. } => messages.len(),
+            // It writes the notes of its subscription again.
+            Operation::DeliverRetained { client, filter, messages, .. } => {
+                let awaited = self.session_of(client).and_then(|(_, session)| session.awaiting.get(filter));
+                messages.len() + awaited.map_or(0, Awaited::bytes) / FILTER_BYTES_PER_WORK
+            }
+            Operation::Refuse(once) => self.keys.numbers_of(&refusals_of(&once.key)) / IDS_PER_WORK,
+            // The first member adds the filter of the share, and the last one removes it.
+            Operation::Join(Join { share, .. })
+            | Operation::JoinAs(Join { share, .. }, _)
+            | Operation::Leave { share, .. } => filter_work(1, share.len()),
+            Operation::Dismiss { share, .. } => {
+                self.shares.get(share).map_or(0, |share| filter_work(1, share.text().len()))
+            }
             Operation::NodeDown { .. } => self.sessions.len() / LOOKS_PER_WORK,
             // The number of keys that they remove is unknown, so they get an entry of their own.
             Operation::ForgetKeys { .. } | Operation::Recover => ENTRY_WORK,
@@ -65,13 +80,8 @@ impl ShardState {
                 self.session_of(client).map_or(0, |(_, session)| session.receiving.numbers.len() / IDS_PER_WORK)
             }
             Operation::Pubrec { .. }
-            | Operation::Refuse(_)
             | Operation::WillDue { .. }
             | Operation::WillDone { .. }
-            | Operation::Join(_)
-            | Operation::JoinAs(..)
-            | Operation::Leave { .. }
-            | Operation::Dismiss { .. }
             | Operation::HasSubscription { .. }
             | Operation::Upgrade { .. }
             | Operation::Sweep

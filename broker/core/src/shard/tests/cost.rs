@@ -432,3 +432,38 @@ fn an_entry_writes_the_numbers_of_a_qos_2_publisher_once_and_counts_them_as_work
     let work: usize = unreleased(4256..4512).iter().map(|operation| shard.state.work(operation)).sum();
     assert!(work > ENTRY_WORK, "{work}");
 }
+
+#[test]
+fn the_work_of_a_refusal_grows_with_the_refused_numbers_of_its_publisher() {
+    let mut shard = Shard::upgraded();
+    let refuse = |number| Operation::Refuse(Once { key: "q:x:1".into(), number, floor: 1 });
+    shard.cost((1..=640).map(refuse).collect());
+    assert_eq!(shard.state.work(&refuse(641)), 11);
+}
+
+#[test]
+fn the_work_of_a_change_of_members_grows_with_the_bytes_of_their_share() {
+    let (mut shard, text) = (Shard::upgraded(), format!("$share/g{}", "/a".repeat(32_000)));
+    let Operation::Join(join) = share::join("c", 1, QoS::AtLeastOnce, true) else { unreachable!() };
+    let join = Join { share: text.as_str().into(), ..join };
+    shard.apply(Operation::Join(join.clone()));
+    for operation in [
+        Operation::Dismiss { share: shard.state.share_of(&text).unwrap().0, client: "c".into(), joined: 1 },
+        Operation::Leave { share: text.into(), client: "c".into(), owner: join.owner },
+        Operation::JoinAs(join.clone(), "user".into()),
+        Operation::Join(join),
+    ] {
+        assert!(shard.state.work(&operation) > 500);
+    }
+}
+
+#[test]
+fn the_work_of_retained_messages_grows_with_the_live_copies_of_their_subscription() {
+    let mut shard = Shard::upgraded();
+    let owner = shard.claim_roomy(1);
+    shard.subscribe("c", owner, "#", QoS::AtLeastOnce);
+    let publication = Publication { retained_index: Some(1), ..publication(&"a".repeat(64_000), String::new()) };
+    shard.apply(Operation::Enqueue(Enqueue { sender: sender(9, 1), publication }));
+    let (client, filter, messages) = ("c".into(), "#".into(), Vec::new());
+    assert!(shard.state.work(&Operation::DeliverRetained { client, owner, filter, messages, last: false }) > 500);
+}
