@@ -6,7 +6,7 @@ use covey_types::InboxSeq;
 
 use super::loads::Loaded;
 use super::sent::Sent;
-use crate::shard::wire::{Item, SharedDelivery};
+use crate::shard::wire::Item;
 
 /// Bytes that a message counts in a window besides its data, for its frame and its client id. So the window also bounds the number of small messages that a leader
 /// sends in one turn, when thousands of sessions return together.
@@ -23,13 +23,11 @@ pub(super) enum Wait {
     Load,
 }
 
-/// Counts the share and the client id of a delivery in a window until its first message is dropped. Short ones are bounded by the
-/// windows of the members.
-pub(super) fn charge_texts(delivery: &mut SharedDelivery, window: &Budget) {
-    let size = delivery.share.len() + delivery.client.len();
-    if let Some(body) = delivery.items.first_mut().and_then(|item| item.body.as_mut()).filter(|_| size > SHORT_TEXTS) {
-        *body = window.attach(std::mem::take(body), size);
-    }
+/// Counts the `bytes` of the share and the client id of a delivery in a window until its first message is dropped. Short ones are
+/// bounded by the windows of the members.
+pub(super) fn charge_texts(first: Item, bytes: usize, window: &Budget) -> Item {
+    let body = first.body.map(|body| if bytes > SHORT_TEXTS { window.attach(body, bytes) } else { body });
+    Item { body, ..first }
 }
 
 /// Returns the delivery for a slot; `None` if the message has expired, an error if its body is not in memory
@@ -67,25 +65,4 @@ pub(super) fn item(
     };
     item.body = Some(window.attach(body.data.clone(), body.data.len() + ITEM_BYTES));
     Ok(Some(item))
-}
-
-#[cfg(test)]
-mod tests {
-    use covey_codec::QoS;
-    use covey_types::OwnerEpoch;
-
-    use super::*;
-
-    #[test]
-    fn a_long_share_counts_in_the_window_until_its_delivery_is_dropped() {
-        let (sequence, qos, body) = (InboxSeq::FIRST, QoS::AtLeastOnce, Some("body".into()));
-        let item = Item { sequence, qos, dup: false, retain: false, identifiers: Vec::new(), expiry: None, body };
-        let (share, client, owner) = ("s".repeat(999).into(), "c".into(), OwnerEpoch::FIRST);
-        let (mut delivery, window) =
-            (SharedDelivery { share, number: 1, client, owner, items: vec![item] }, Budget::new(0));
-        charge_texts(&mut delivery, &window);
-        assert_eq!(window.used(), 1000);
-        drop(delivery);
-        assert_eq!(window.used(), 0);
-    }
 }

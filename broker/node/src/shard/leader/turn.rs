@@ -148,22 +148,19 @@ impl Leader {
     pub(super) fn hand_out(&self, term: &mut Term, loaded: &Loaded) {
         while term.shares.is_due() {
             let now = term.batch.time();
-            let mut handed = {
+            let handed = {
                 let state = self.replica.state.lock();
                 // Another member gets nothing that has expired.
-                let read = |link, sequence, slot: &Slot, dup| {
+                let read = |link, sequence, slot: &Slot, dup, texts| {
                     let window = &term.links.get(&link).ok_or(Wait::Retry)?.share_window;
-                    item(sequence, slot, if dup { Sent::Perhaps } else { Sent::No }, now, &state, loaded, window)
+                    let sent = if dup { Sent::Perhaps } else { Sent::No };
+                    let found = item(sequence, slot, sent, now, &state, loaded, window)?;
+                    Ok(found.map(|item| charge_texts(item, texts, window)))
                 };
                 term.shares.hand_out(&state, read)
             };
             for (share, sequences) in handed.expired {
                 term.batch.push(drop_from_share(share, sequences), Waiter::None);
-            }
-            for (link, frame) in &mut handed.output {
-                if let (Some(link), FromShard::DeliverShared(delivery)) = (term.links.get(link), frame) {
-                    charge_texts(delivery, &link.share_window);
-                }
             }
             send_all(term, handed.output);
         }

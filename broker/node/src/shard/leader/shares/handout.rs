@@ -230,7 +230,8 @@ impl Handout {
             && let Some(link) = self.takers.get(&client).map(|taker| taker.link)
             && let Some((sequence, slot, dup)) = self.next_message(&share.inbox)
         {
-            let found = match read(link, sequence, &slot, dup) {
+            let texts = if deliveries.contains_key(&client) { 0 } else { share.text().len() + client.len() };
+            let found = match read(link, sequence, &slot, dup, texts) {
                 Ok(found) => found,
                 // All members would miss this body.
                 Err(Wait::Load) => {

@@ -75,10 +75,10 @@ impl Handed {
 }
 
 /// Returns the delivery for a slot over a link, with the DUP flag that is given; `None` if the message has expired, an error if it
-/// cannot be read at present.
-pub(super) trait Read: Fn(LinkId, InboxSeq, &Slot, bool) -> Result<Option<Item>, Wait> {}
+/// cannot be read at present. The last argument is the bytes of the share and the client id if the message begins a frame, else 0.
+pub(super) trait Read: Fn(LinkId, InboxSeq, &Slot, bool, usize) -> Result<Option<Item>, Wait> {}
 
-impl<F: Fn(LinkId, InboxSeq, &Slot, bool) -> Result<Option<Item>, Wait>> Read for F {}
+impl<F: Fn(LinkId, InboxSeq, &Slot, bool, usize) -> Result<Option<Item>, Wait>> Read for F {}
 
 impl Shares {
     /// Begins a term with the shares that former leaders have served.

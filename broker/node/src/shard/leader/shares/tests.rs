@@ -4,6 +4,7 @@ use covey_core::shard::{Body, Enqueue, Entry, Join, Limits, Operation, Publicati
 use covey_types::{NodeEpoch, NodeId};
 
 use super::*;
+use crate::shard::leader::bodies::charge_texts;
 use crate::shard::wire::FromShard;
 use crate::window::{WINDOW_BYTES, window};
 
@@ -92,7 +93,7 @@ impl World {
 
     /// Returns what is handed out now: member, sequence number, DUP.
     fn hand_out(&mut self) -> Vec<(String, u64, bool)> {
-        let read = |_, sequence, slot: &Slot, dup| {
+        let read = |_, sequence, slot: &Slot, dup, _| {
             let (qos, retain) = (slot.qos, slot.retain);
             Ok(Some(Item { sequence, qos, dup, retain, identifiers: vec![], expiry: None, body: Some(Bytes::new()) }))
         };
@@ -282,7 +283,7 @@ fn a_link_without_room_holds_up_only_its_own_members_and_they_keep_their_turn() 
     world.open("one", 1, 9, &[]);
     world.open("two", 2, 3, &[]);
     world.publish(4);
-    let read = |link, sequence, slot: &Slot, dup| {
+    let read = |link, sequence, slot: &Slot, dup, _| {
         if link == 1 { Err(Wait::Retry) } else { Ok(Some(empty_item(sequence, slot, dup))) }
     };
     let output = world.shares.hand_out(&world.state, read).output;
@@ -305,7 +306,7 @@ fn a_share_looks_at_few_of_the_members_that_cannot_get_its_message_and_reaches_t
     world.publish(9);
     let mut attempt = |wait| {
         let looks = std::cell::Cell::new(0);
-        let read = |link, sequence, slot: &Slot, dup| {
+        let read = |link, sequence, slot: &Slot, dup, _| {
             looks.update(|looks| looks + 1);
             if link == 1 { Err(wait) } else { Ok(Some(empty_item(sequence, slot, dup))) }
         };
@@ -330,7 +331,9 @@ fn a_load_has_the_next_messages_for_the_members_whose_links_have_room() {
     world.open("one", 1, 9, &[3]);
     world.open("two", 2, 4, &[]);
     world.state = ShardState::restore(world.rows.clone()).unwrap();
-    assert!(world.shares.hand_out(&world.state, |_, _: InboxSeq, _: &Slot, _: bool| Err(Wait::Load)).output.is_empty());
+    assert!(
+        world.shares.hand_out(&world.state, |_, _: InboxSeq, _: &Slot, _: bool, _| Err(Wait::Load)).output.is_empty()
+    );
     assert!(world.shares.has_unloaded() && !world.shares.has_postponed());
 
     let windows = [window(), window()];
@@ -360,7 +363,7 @@ fn expect_served_in_turn(window: u16) {
     }
     let served = [(); 3].map(|()| {
         let has_room = std::cell::Cell::new(true);
-        let read = |_, sequence, slot: &Slot, dup| {
+        let read = |_, sequence, slot: &Slot, dup, _| {
             has_room.take().then(|| Some(empty_item(sequence, slot, dup))).ok_or(Wait::Retry)
         };
         world.shares.resume();
@@ -388,7 +391,7 @@ fn a_backlog_of_expired_messages_is_read_in_several_turns() {
     world.open("one", 1, 9, &[]);
     world.publish(EXPIRED_PER_TURN as u64 + 1);
     for (count, is_postponed) in [(EXPIRED_PER_TURN, true), (1, false)] {
-        let handed = world.shares.hand_out(&world.state, |_, _: InboxSeq, _: &Slot, _: bool| Ok(None));
+        let handed = world.shares.hand_out(&world.state, |_, _: InboxSeq, _: &Slot, _: bool, _| Ok(None));
         assert_eq!(handed.expired[&world.id()].len(), count);
         assert!(!world.shares.is_due(), "the turn ends");
         assert_eq!(world.shares.has_postponed(), is_postponed);
@@ -403,7 +406,7 @@ fn each_member_has_its_own_options() {
     world.open("one", 1, 9, &[]);
     world.open("two", 2, 9, &[]);
     world.publish(2);
-    let read = |_, sequence, slot: &Slot, dup| {
+    let read = |_, sequence, slot: &Slot, dup, _| {
         let (qos, retain) = (slot.qos, slot.retain);
         Ok(Some(Item { sequence, qos, dup, retain, identifiers: vec![], expiry: None, body: None }))
     };
@@ -451,4 +454,21 @@ fn a_share_is_offline_while_no_member_is_connected_or_may_be_reported() {
         step(&mut world);
         assert_eq!(world.shares.is_offline(world.id()), is_offline, "{what}");
     }
+}
+
+#[test]
+fn long_texts_count_in_the_window_before_the_next_member_is_served() {
+    let (mut world, window) = (World::new(&[]), window());
+    for client in (0..3).map(|number| format!("{number:0990}")) {
+        world.join(&client, options(QoS::AtLeastOnce));
+        world.open(&client, 1, 9, &[]);
+    }
+    world.publish(5);
+    let used = std::cell::RefCell::new(Vec::new());
+    let read = |_, sequence, slot: &Slot, dup, texts| {
+        used.borrow_mut().push(window.used());
+        Ok(Some(charge_texts(Item { body: Some("body".into()), ..empty_item(sequence, slot, dup) }, texts, &window)))
+    };
+    drop(world.shares.hand_out(&world.state, read));
+    assert_eq!((used.take(), window.used()), (vec![0, 1000, 2000, 3000, 3000], 0));
 }
