@@ -66,6 +66,9 @@ pub(crate) struct Arguments {
     /// QoS of messages and subscriptions.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
     qos: u8,
+    /// Publish retained messages. They expire after an hour, so that the broker does not keep the last one of each topic.
+    #[arg(long)]
+    retain: bool,
     /// How long clients publish or connect.
     #[arg(long, default_value = "30s", value_parser = duration)]
     duration: Duration,

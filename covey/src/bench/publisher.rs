@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use covey_codec::packet::{Ack, Publish};
+use covey_codec::packet::{Ack, Publish, PublishProperties};
 use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
 use tokio::time::{Instant, interval_at, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -19,12 +19,15 @@ use super::pace::Pace;
 
 /// Time without a delivery after which a publisher goes on without those that are missing at QoS 0.
 const WRITE_OFF: Duration = Duration::from_secs(1);
+/// Message expiry of retained messages, in seconds.
+const RETAINED_EXPIRY: u32 = 3600;
 
 /// What a publisher is to do.
 #[derive(Debug, Clone)]
 pub(super) struct Task {
     pub(super) topic: MqttStr,
     pub(super) qos: QoS,
+    pub(super) retain: bool,
     /// Bytes of each payload.
     pub(super) size: u32,
     /// Position among the publishers of the topic.
@@ -134,8 +137,11 @@ impl Publisher {
     fn send(&mut self, since: Duration) -> Result<()> {
         let number = self.sent.count;
         let packet_id = if self.task.qos == QoS::AtMostOnce { None } else { self.free.pop() };
+        let message_expiry_interval = self.task.retain.then_some(RETAINED_EXPIRY);
         let publish = Publish {
             qos: self.task.qos,
+            retain: self.task.retain,
+            properties: PublishProperties { message_expiry_interval, ..PublishProperties::default() },
             topic: self.task.topic.clone(),
             packet_id,
             payload: Stamp { publisher: self.task.index, number, since }.payload(self.task.size),

@@ -160,6 +160,7 @@ impl<'a> Messages<'a> {
         let task = Task {
             topic: MqttStr::try_from(self.topic(number / self.shape.publishers))?,
             qos: self.run.qos,
+            retain: self.run.arguments.retain,
             size,
             index: number % self.shape.publishers,
             window: self.shape.window(size),

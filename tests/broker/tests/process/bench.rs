@@ -58,6 +58,8 @@ enum Fault {
     /// It acknowledges the message and does not deliver it.
     #[default]
     Loses,
+    /// The same, unless the message is retained and has an expiry.
+    LosesLive,
     /// It stops reading from the publisher.
     Hangs,
     /// It closes the connection of the subscriber, and sends the message together with the subscriber's next CONNACK.
@@ -82,7 +84,8 @@ impl Fake {
         }
         self.messages += 1;
         match self.messages.is_multiple_of(100).then_some(self.fault) {
-            Some(Fault::Loses) => return Ok(true),
+            Some(Fault::LosesLive) if message.retain && message.properties.message_expiry_interval.is_some() => {}
+            Some(Fault::Loses | Fault::LosesLive) => return Ok(true),
             Some(Fault::Hangs) => return Ok(false),
             Some(Fault::Disconnects) => {
                 if let Some(subscriber) = self.subscriber.take() {
@@ -182,6 +185,13 @@ async fn an_acknowledged_message_that_does_not_arrive_is_a_failure() -> Result<(
     let run = against(Fault::Loses, "p2p --rate 500 --duration 2s", 1).await?;
     assert!(run.said.contains("LOST") && run.lost > 0, "{run:?}");
     assert!(run.lost == run.accepted / 100 && run.completed == run.accepted - run.lost, "{run:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn retained_messages_of_a_run_expire() -> Result<()> {
+    let run = against(Fault::LosesLive, "p2p --rate 500 --duration 2s --retain", 0).await?;
+    assert!(run.completed > 100 && run.lost == 0, "{run:?}");
     Ok(())
 }
 
