@@ -1,6 +1,8 @@
 # The image holds one binary and the files that it needs of a Debian. It runs as nobody and has no shell.
 #
 #   docker build -t covey .                            builds the binary too
+#   docker build --build-arg PROFILE=release -t covey .
+#                                                      needs less time and memory, and makes a slower binary
 #   docker build --target symbols --output symbols .   writes its symbols to symbols/covey.debug, from the same build
 #   docker build --target prebuilt --build-arg BINARY=path/in/context -t covey .
 #                                                      takes a binary that was built before (glibc of BUILDER or older)
@@ -27,6 +29,7 @@ ARG BINARY=covey
 COPY --chmod=0755 ${BINARY} /usr/local/bin/covey
 
 FROM ${BUILDER} AS build
+ARG PROFILE=dist
 WORKDIR /source
 COPY . .
 # Downloaded crates and compiled ones are kept from build to build. Caches are not part of a layer, so the binary is copied
@@ -36,10 +39,10 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
     link=-Wl,-z,pack-relative-relocs && if [ "$(uname -m)" = x86_64 ]; then link=$link,--icf=all; fi \
-    && cargo rustc --release --locked --package covey --bin covey --features jemalloc -- -C link-arg="$link" \
+    && cargo rustc --profile "$PROFILE" --locked --package covey --bin covey --features jemalloc -- -C link-arg="$link" \
     && mkdir /out \
-    && objcopy --only-keep-debug --compress-debug-sections target/release/covey /out/covey.debug \
-    && objcopy --strip-all --add-gnu-debuglink=/out/covey.debug target/release/covey /out/covey
+    && objcopy --only-keep-debug --compress-debug-sections "target/$PROFILE/covey" /out/covey.debug \
+    && objcopy --strip-all --add-gnu-debuglink=/out/covey.debug "target/$PROFILE/covey" /out/covey
 
 FROM scratch AS symbols
 COPY --from=build /out/covey.debug /
