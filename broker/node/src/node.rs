@@ -8,7 +8,7 @@ use bytes::Bytes;
 use covey_codec::MqttStr;
 use covey_contract::config::Config;
 use covey_core::meta::Command;
-use covey_raft::{ChangeError, GroupStatus, RaftGroups};
+use covey_raft::{ChangeError, GroupStatus, RaftGroups, RowReader};
 use covey_types::{GroupId, NodeId, Ordinal, ShardId};
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
@@ -227,6 +227,11 @@ impl Node {
     /// Returns what this node knows about a group.
     pub fn group_status(&self, group: GroupId) -> GroupStatus {
         self.raft.status(group)
+    }
+
+    /// Returns a reader of a group's applied rows; `None` after [`stop`](Self::stop), which waits for the readers.
+    pub fn rows(&self, group: GroupId) -> Option<RowReader> {
+        self.raft.rows(group)
     }
 
     /// Returns the leader of a group, as far as this node knows. It cannot know that of a group that it does not hold.

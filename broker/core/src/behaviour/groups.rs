@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use covey_types::{NodeEpoch, NodeId, Ordinal, OwnerEpoch, ShardId};
 
-use super::{Random, Trace};
+use super::{Random, Replica, Trace};
 use crate::meta::{Command, Hint, MetaState};
 use crate::retained::{Entry, FencingToken, Refusal, RetainedState, Write};
 use crate::shard::{Once, Publication};
 
-pub(super) fn retained_checksum() -> u64 {
-    let (random, mut trace, mut state) = (Random(0.into()), Trace::default(), RetainedState::new(6000));
+pub(super) fn retained_checksum(replica: Replica) -> u64 {
+    let limit = 6000;
+    let (random, mut trace, mut state) = (Random(0.into()), Trace::of(replica), RetainedState::new(limit));
     let mut numbers = BTreeMap::new();
     for index in 1..4000 {
         let mut write = || {
@@ -26,6 +27,7 @@ pub(super) fn retained_checksum() -> u64 {
         };
         let outcomes = state.apply(index, entry, &mut trace);
         trace.end_entry(&outcomes);
+        trace.restart(&mut state, |rows| RetainedState::restore(limit, rows));
     }
     // These writes exceed what one entry expires, by count and by bytes. Their long keys exceed the room for keys.
     for (epoch, count, length, bounds_expiry) in [(1, 1100, 1, true), (2, 80, 60_000, true), (3, 80, 60_000, false)] {
@@ -39,14 +41,16 @@ pub(super) fn retained_checksum() -> u64 {
                 Entry { time: state.time() + 1000, limit: Some(u64::MAX), recovered: false, bounds_expiry, writes };
             let outcomes = state.apply(4000 + state.time(), entry, &mut trace);
             trace.end_entry(&outcomes);
+            trace.restart(&mut state, |rows| RetainedState::restore(limit, rows));
         }
     }
     trace.checksum
 }
 
 /// The writes have fencing tokens. A few keys come often, and the others exceed the room for fences.
-pub(super) fn fenced_checksum() -> u64 {
-    let (random, mut trace, mut state) = (Random(0.into()), Trace::default(), RetainedState::new(10_000));
+pub(super) fn fenced_checksum(replica: Replica) -> u64 {
+    let limit = 10_000;
+    let (random, mut trace, mut state) = (Random(0.into()), Trace::of(replica), RetainedState::new(limit));
     let mut last = 0;
     for index in 1..2000 {
         let write = |_| {
@@ -58,6 +62,7 @@ pub(super) fn fenced_checksum() -> u64 {
         let entry = Entry { time: index, limit: None, recovered: index == 100, bounds_expiry: true, writes };
         let outcomes = state.apply(index, entry, &mut trace);
         trace.end_entry(&outcomes);
+        trace.restart(&mut state, |rows| RetainedState::restore(limit, rows));
     }
     assert_eq!(trace.rows.keys().filter(|key| key.starts_with(b"f")).count(), 32_768);
     trace.checksum
@@ -79,8 +84,8 @@ fn random_write(random: &Random, node: u64, epoch: u64, number: u64) -> Write {
     }
 }
 
-pub(super) fn meta_checksum(command: fn(&Random, &MetaState, u64) -> Command) -> u64 {
-    let (random, mut trace) = (Random(0.into()), Trace::default());
+pub(super) fn meta_checksum(command: fn(&Random, &MetaState, u64) -> Command, replica: Replica) -> u64 {
+    let (random, mut trace) = (Random(0.into()), Trace::of(replica));
     // A removed node never returns, so many short lives reach more rules than a long one.
     for _ in 0..60 {
         let mut state = MetaState::default();
@@ -88,6 +93,7 @@ pub(super) fn meta_checksum(command: fn(&Random, &MetaState, u64) -> Command) ->
         for index in 1..100 {
             let answer = state.apply(index, command(&random, &state, index), &mut trace);
             trace.end_entry(&answer);
+            trace.restart(&mut state, MetaState::restore);
         }
     }
     trace.checksum

@@ -14,9 +14,13 @@ use covey_codec::QoS;
 use serde::Serialize;
 
 use crate::format::Samples;
-use crate::rows::Rows;
+use crate::rows::{Rows, Unreadable};
 use crate::shard::Once;
 
+type Stored = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A restarting replica with up to this many rows restarts after each entry.
+const RESTORED_ROWS_PER_ENTRY: usize = 200;
 const ADVICE: &str = "`apply` has changed for an existing format level, so replicas of two builds would diverge during a \
     rolling upgrade. Do not change a line of behaviour.txt. Keep the former rule, and put the change behind a new format \
     level (docs/design/replication.md, Formats). Only the logs of the new level may have its operations. Add their lines \
@@ -24,15 +28,34 @@ const ADVICE: &str = "`apply` has changed for an existing format level, so repli
 
 #[test]
 fn each_format_level_keeps_its_rules() {
+    checksums(Replica::Steady).compare_with_advice(include_str!("../behaviour.txt"), ADVICE);
+}
+
+#[test]
+fn a_replica_that_restarts_applies_each_log_like_the_others() {
+    let advice = "If `each_format_level_keeps_its_rules` passes, the rows lack a part of the state, or `restore` reads it wrongly";
+    checksums(Replica::Restarting).compare_with_advice(include_str!("../behaviour.txt"), advice);
+}
+
+fn checksums(replica: Replica) -> Samples {
     let mut samples = Samples::default();
     for level in [0, 3, 4, 6, 7, 8, 9, 10, 11, 12, 15, 16] {
-        samples.row(&format!("shard.level.{level}"), &shard::checksum(level).to_be_bytes());
+        samples.row(&format!("shard.level.{level}"), &shard::checksum(level, replica).to_be_bytes());
     }
-    samples.row("retained", &groups::retained_checksum().to_be_bytes());
-    samples.row("retained.level.14", &groups::fenced_checksum().to_be_bytes());
-    samples.row("meta", &groups::meta_checksum(groups::command).to_be_bytes());
-    samples.row("meta.level.17", &groups::meta_checksum(groups::command_with_hints).to_be_bytes());
-    samples.compare_with_advice(include_str!("../behaviour.txt"), ADVICE);
+    samples.row("retained", &groups::retained_checksum(replica).to_be_bytes());
+    samples.row("retained.level.14", &groups::fenced_checksum(replica).to_be_bytes());
+    samples.row("meta", &groups::meta_checksum(groups::command, replica).to_be_bytes());
+    samples.row("meta.level.17", &groups::meta_checksum(groups::command_with_hints, replica).to_be_bytes());
+    samples
+}
+
+/// The kind of replica that applies a log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Replica {
+    /// Keeps its state in memory throughout.
+    Steady,
+    /// Restores its state from the rows between entries, as after a restart or a snapshot.
+    Restarting,
 }
 
 /// SplitMix64. The generator of a library may give other numbers in its next version.
@@ -94,16 +117,30 @@ impl Random {
 
 /// Rows, and the checksum of their history. Replicas may differ in the order of the writes of an entry, and in writes
 /// that change nothing, so the checksum leaves both out.
-#[derive(Default)]
 struct Trace {
-    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    replica: Replica,
+    /// Number of entries since the last restart.
+    entries: usize,
+    rows: Stored,
     /// Rows that the present entry has written; `None` for a deleted one.
     written: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     checksum: u64,
 }
 
 impl Trace {
+    fn of(replica: Replica) -> Self {
+        Self { replica, entries: 0, rows: BTreeMap::new(), written: BTreeMap::new(), checksum: 0 }
+    }
+
+    /// Replaces the state by that of the rows if a restart is due. A large state is restored less often, to save time.
+    fn restart<S>(&mut self, state: &mut S, restore: impl FnOnce(Stored) -> Result<S, Unreadable>) {
+        if self.replica == Replica::Restarting && self.entries * RESTORED_ROWS_PER_ENTRY >= self.rows.len() {
+            (*state, self.entries) = (restore(self.rows.clone()).unwrap(), 0);
+        }
+    }
+
     fn end_entry(&mut self, outcomes: &impl Serialize) {
+        self.entries += 1;
         self.fold(&crate::encode(outcomes));
         for (key, value) in std::mem::take(&mut self.written) {
             if self.rows.get(&key) != value.as_ref() {
@@ -126,6 +163,9 @@ impl Trace {
 
 impl Rows for Trace {
     fn add(&mut self, key: crate::Key, value: Vec<u8>) {
+        // The state store would keep the former row after the next deletion.
+        let exists = self.written.get(&*key).map_or_else(|| self.rows.contains_key(&*key), Option::is_some);
+        assert!(!exists, "the added row {key:?} exists already");
         self.put(key, value);
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use covey_codec::QoS;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 
-use super::{Random, Trace};
+use super::{Random, Replica, Trace};
 use crate::shard::{
     Claim, End, Enqueue, Entry, Inbox, Join, Limits, Operation, Options, Publication, QueueLimits, SenderSeq, Session,
     ShardState, Subscription, WantRetained, Will,
@@ -24,8 +24,8 @@ struct Log {
     numbers: RefCell<BTreeMap<(NodeId, NodeEpoch), u64>>,
 }
 
-pub(super) fn checksum(level: u32) -> u64 {
-    let (state, trace, claims, numbers) = Default::default();
+pub(super) fn checksum(level: u32, replica: Replica) -> u64 {
+    let ((state, claims, numbers), trace) = (Default::default(), Trace::of(replica));
     let mut log = Log { random: Random(u64::from(level).into()), state, trace, claims, numbers };
     // The upgrade meets sessions that the rules of level 0 have stored.
     log.random_entries(300);
@@ -50,6 +50,7 @@ impl Log {
         let entry = Entry { time: (self.state.time() + step).saturating_sub(250), operations };
         let outcomes = self.state.apply(entry, &mut self.trace);
         self.trace.end_entry(&outcomes);
+        self.trace.restart(&mut self.state, ShardState::restore);
     }
 
     fn random_entries(&mut self, count: u32) {

@@ -163,7 +163,8 @@ impl RetainedState {
             return Outcome::Stale;
         }
         if epoch > sender.epoch {
-            // In all versions the row keeps the former epoch if this write has a gap.
+            // In all versions the row keeps the former epoch if this write has a gap. No node causes that: it sends a batch
+            // only when the one before is committed, so the log has number 1 of an epoch first.
             if self.dirty_senders.remove(&write.node) {
                 sender.write_row(write.node, rows);
             }

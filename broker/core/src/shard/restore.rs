@@ -89,11 +89,9 @@ impl ShardState {
     /// Deletes the row of a subscription whose session has ended. One that is still to be swept needs its row, even if the same entry
     /// has added it.
     fn write_discarded_subscription(&self, id: SessionId, filter: &str, rows: &mut dyn Rows) {
-        let key = subscription_key(id, filter);
-        match self.discarded_subscriptions.get(&id).and_then(|left| left.get(filter)) {
-            Some(options) => rows.put(key, rows::encode::<StoredSubscription>(&(*options, None))),
-            None => rows.delete(key),
-        }
+        let options = self.discarded_subscriptions.get(&id).and_then(|left| left.get(filter));
+        let stored: Option<StoredSubscription> = options.map(|options| (*options, None));
+        rows::put_or_delete(rows, subscription_key(id, filter), stored.as_ref());
     }
 
     fn write_profile(&mut self, id: SessionId, rows: &mut dyn Rows) {

@@ -34,6 +34,7 @@ mod plan;
 mod probes;
 mod quiescence;
 mod recovery;
+mod replicas;
 mod resubscribe;
 mod retained_limit;
 mod scheduler;
@@ -62,6 +63,7 @@ const TIME_LIMIT: &str = "10m";
 const EXPECTED: &[&str] = &[
     world::ELECTIONS,
     world::HINTS,
+    replicas::COMPARED,
     "crashes",
     faults::PARTITIONS,
     "takeovers",

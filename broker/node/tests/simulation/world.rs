@@ -17,7 +17,7 @@ use crate::network::Network;
 use crate::operator::Operator;
 use crate::plan::{Plan, Subject};
 use crate::scheduler::{now, tick};
-use crate::{full_queues, retained_limit, subscription_limit};
+use crate::{full_queues, replicas, retained_limit, subscription_limit};
 
 /// Name of the count of new leaders.
 pub(crate) const ELECTIONS: &str = "elections";
@@ -123,6 +123,7 @@ impl World {
         self.settle();
         self.add_client(Role::Reader, QoS::AtLeastOnce);
         self.run_until_silent();
+        replicas::compare_all(self);
         complete();
     }
 
@@ -174,6 +175,9 @@ impl World {
                 if let Some(topic) = self.clients[number].subscribed.take() {
                     self.clients.iter_mut().for_each(|client| client.prompt(&topic));
                 }
+            }
+            if now().as_millis().is_multiple_of(replicas::INTERVAL.as_millis()) {
+                replicas::compare(self);
             }
             if now().as_millis().is_multiple_of(LOOK.as_millis()) {
                 record(Event::Time(now()));

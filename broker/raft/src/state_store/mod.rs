@@ -22,6 +22,7 @@ mod tables;
 mod tests;
 mod verify;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -262,6 +263,19 @@ impl GroupStore {
         self.tables().get(key)
     }
 
+    fn read_all(&self) -> Result<BTreeMap<Bytes, Bytes>, StoreError> {
+        let _writer = self.writer.lock();
+        let mut rows: BTreeMap<Bytes, Bytes> = self.view().collect::<Result<_, _>>()?;
+        let recent = self.recent.lock();
+        for (key, value) in recent.writing.iter().flat_map(|writing| writing.iter()).chain(recent.collected.iter()) {
+            match value {
+                Some(value) => rows.insert(Bytes::copy_from_slice(key), value.clone()),
+                None => rows.remove(key),
+            };
+        }
+        Ok(rows)
+    }
+
     /// Writes all changes that were collected before the call. They are durable when it returns.
     pub(super) fn checkpoint(&self) -> Result<(), StoreError> {
         let _writer = self.writer.lock();
@@ -350,6 +364,19 @@ impl RowReader {
     /// Returns [`StoreError`] if the store cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.group.get(key)
+    }
+
+    /// Returns the log index of the last entry that the rows include; 0 before the first.
+    pub fn applied(&self) -> u64 {
+        self.group.recent.lock().applied.last.map_or(0, |id| id.index)
+    }
+
+    /// Returns all rows by key, for tests that compare replicas. It blocks, delays checkpoints, and reads the whole state into memory.
+    ///
+    /// # Errors
+    /// Returns [`StoreError`] if the store cannot be read.
+    pub fn read_all(&self) -> Result<BTreeMap<Bytes, Bytes>, StoreError> {
+        self.group.read_all()
     }
 }
 

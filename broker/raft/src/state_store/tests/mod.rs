@@ -2,8 +2,6 @@
 
 mod damage;
 
-use std::collections::BTreeMap;
-
 use covey_types::{NodeId, ShardId};
 use sha2::{Digest as _, Sha256};
 
@@ -41,6 +39,22 @@ fn write(group: &GroupStore, index: u64, change: impl FnOnce(&mut Rows)) {
 
 fn stored(group: &GroupStore) -> Vec<Row> {
     group.view().map(Result::unwrap).collect()
+}
+
+#[test]
+fn a_reader_gets_the_checkpoint_with_all_later_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = Arc::new(open(dir.path()));
+    write(&group, 1, |rows| ["kept", "replaced", "deleted"].into_iter().for_each(|key| rows.add(key, "old")));
+    collect(&group, 2, |rows| {
+        rows.put("replaced", "new");
+        rows.delete("deleted");
+        rows.add("added", "new");
+    });
+    let expected =
+        [("added", "new"), ("kept", "old"), ("replaced", "new")].map(|(key, value)| (key.into(), value.into()));
+    let reader = RowReader::new(group);
+    assert_eq!((reader.applied(), reader.read_all().unwrap()), (2, BTreeMap::from(expected)));
 }
 
 #[test]
