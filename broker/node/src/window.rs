@@ -6,13 +6,14 @@
 use bytes::Bytes;
 use covey_core::shard::Publication;
 use covey_mqtt::budget::Budget;
+use covey_types::Knob;
 
 /// Bytes of a window: as much as a shard's leader has in flight.
-pub(crate) const WINDOW_BYTES: usize = 8 << 20;
+pub(crate) const WINDOW_BYTES: Knob = Knob::new(8 << 20, 4 << 10);
 /// Bytes above which a message is large. An entry of such messages is full by its bytes, not by their number.
-pub(crate) const LARGE_BYTES: usize = 4 << 10;
+pub(crate) const LARGE_BYTES: Knob = Knob::new(4 << 10, 0);
 /// Bytes of a shard's window that large messages may take (docs/adr/0062-short-queues.md).
-pub(crate) const LARGE_WINDOW_BYTES: usize = 1 << 20;
+pub(crate) const LARGE_WINDOW_BYTES: Knob = Knob::new(1 << 20, 1 << 10);
 /// Bytes of the unanswered SUBSCRIBEs and UNSUBSCRIBEs of a node's durable sessions above which their clients may not send far ahead:
 /// about 1,000 filters.
 pub(crate) const REQUEST_WINDOW_BYTES: usize = 160 << 10;
@@ -30,7 +31,7 @@ pub(crate) enum Dropped {
 
 /// Returns an empty window.
 pub(crate) fn window() -> Budget {
-    Budget::new(WINDOW_BYTES)
+    Budget::new(WINDOW_BYTES.get())
 }
 
 /// Returns the bytes that a message is charged in a window.

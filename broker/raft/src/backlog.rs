@@ -7,11 +7,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use covey_types::Knob;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Bytes of entries between two waits. A replica can be two steps behind.
-const STEP_BYTES: u64 = 8 << 20;
+const STEP_BYTES: Knob<u64> = Knob::new(8 << 20, 4 << 10);
 
 /// How far the log of a group has come since the start. The log store updates it.
 #[derive(Debug, Default)]
@@ -53,7 +54,7 @@ impl Backlog {
     pub(super) async fn room(&self) {
         let mut step = self.step.lock().await;
         let now = Step { appended: self.log.appended.load(Relaxed), committed: self.log.committed.load(Relaxed) };
-        if now.appended - step.appended >= STEP_BYTES {
+        if now.appended - step.appended >= STEP_BYTES.get() {
             // This wait is rare. The box keeps the future of `room` small, which callers create for every entry.
             Box::pin(self.stop.run_until_cancelled(self.complete(*step))).await;
             *step = now;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_supervise::Supervisor;
-use covey_types::{GroupId, NodeId};
+use covey_types::{GroupId, Knob, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::{ReadPolicy, SnapshotPolicy};
@@ -34,7 +34,7 @@ use super::types::{Fatal, Leadership, ProposeError, ReadError, Response, StartEr
 use covey_contract::config::Raft as Timing;
 
 /// Most entries in one append request; their bytes are bounded by the log reader.
-const MAX_ENTRIES: u64 = 1024;
+const MAX_ENTRIES: Knob<u64> = Knob::new(1024, 8);
 /// Capacity of the queues of a group's core task.
 const CORE_QUEUE: u64 = 4096;
 
@@ -142,7 +142,7 @@ pub(super) fn config(timing: &Timing) -> Result<Arc<openraft::Config>, StartErro
         // Nothing is purged when a snapshot is completed: the upkeep task decides.
         max_in_snapshot_log_to_keep: u64::MAX,
         install_snapshot_timeout: millis(Duration::from_mins(10)),
-        max_payload_entries: MAX_ENTRIES,
+        max_payload_entries: MAX_ENTRIES.get(),
         api_channel_size: Some(CORE_QUEUE),
         notification_channel_size: Some(CORE_QUEUE),
         ..openraft::Config::default()

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use covey_log::segment::{self, Log, Record};
-use covey_types::GroupId;
+use covey_types::{GroupId, Knob};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::task::spawn_blocking;
@@ -22,7 +22,7 @@ use super::backlog::LogProgress;
 use super::raft::{DecodeError, Entry, LogId, Types, Vote, decode, decode_entry, encode, encode_entry};
 
 /// Bytes of entries from which an append request is full; a single larger entry is sent alone.
-const REQUEST_BYTES: usize = 1 << 20;
+const REQUEST_BYTES: Knob = Knob::new(1 << 20, 1 << 10);
 
 /// One group in the log; cheap to clone.
 #[derive(Debug, Clone)]
@@ -108,7 +108,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start..end, REQUEST_BYTES).await
+        self.read(start..end, REQUEST_BYTES.get()).await
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use covey_types::GroupId;
+use covey_types::{GroupId, Knob};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,7 +20,7 @@ use super::raft::{Answer, Command, LeaderId, Raft, Written};
 use super::types::{ProposeError, Response};
 
 /// Bytes from which a command is left out if its caller gives up while it waits for the backlog.
-const LARGE_COMMAND: usize = 16 << 10;
+const LARGE_COMMAND: Knob = Knob::new(16 << 10, 0);
 
 /// Proposes commands that do not wait for each other, in one term of this node as the leader of a group.
 ///
@@ -85,7 +85,7 @@ pub(super) async fn run(
             biased;
             () = backlog.room() => {}
             // Its caller has timed out and may propose it again. The commands of a pipeline must have no gap.
-            () = answer.closed(), if pipeline.is_none() && command.len() >= LARGE_COMMAND => continue,
+            () = answer.closed(), if pipeline.is_none() && command.len() >= LARGE_COMMAND.get() => continue,
         }
         quiescence.wake().await;
         let is_running = if let Some(pipeline) = pipeline {

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use covey_types::GroupId;
+use covey_types::{GroupId, Knob};
 use serde::{Deserialize, Serialize};
 
 use super::raft::{SnapshotMeta, decode, encode};
@@ -22,9 +22,9 @@ const HEAD: u8 = 0;
 const ROWS: u8 = 1;
 const END: u8 = 2;
 /// Bytes from which a frame of rows is complete.
-const FRAME_BYTES: usize = 256 << 10;
+const FRAME_BYTES: Knob = Knob::new(256 << 10, 4 << 10);
 /// Bytes of frames that a receiver holds before it writes their rows.
-const WRITE_BYTES: usize = 4 << 20;
+const WRITE_BYTES: Knob = Knob::new(4 << 20, 4 << 10);
 
 /// Payload of the first frame.
 #[derive(Serialize, Deserialize)]
@@ -60,7 +60,7 @@ impl Frames {
             return Ok(seal(HEAD, &encode(&Head { format: FORMAT, group: self.group, meta: meta_of(&self.view) })?));
         }
         let mut rows = Vec::new();
-        while rows.len() < FRAME_BYTES
+        while rows.len() < FRAME_BYTES.get()
             && let Some((key, value)) = self.view.next().transpose()?
         {
             rows.put_u32(length(&key));
@@ -157,7 +157,7 @@ impl Receiver {
     }
 
     fn take_rows(&mut self, mut body: Bytes) -> Result<(), StoreError> {
-        if self.bytes >= WRITE_BYTES {
+        if self.bytes >= WRITE_BYTES.get() {
             self.write(None)?;
         }
         self.bytes += body.len();

@@ -4,14 +4,17 @@
 //! protobuf, the keys of rows, packet ids. Everything between passes the type on. Counters have named methods in place
 //! of arithmetic. In postcard each is its number and nothing more.
 //!
-//! This crate is below all others of the broker: it knows no group, no log and no protocol.
+//! This crate is below all others of the broker: it knows no group, no log and no protocol. So it also has the [`Knob`], which
+//! several of them use.
 
 mod group;
+mod knob;
 mod node;
 mod session;
 pub mod zero_is_none;
 
 pub use group::{GroupId, ShardId};
+pub use knob::{IsSmall, Knob, simulate_knobs};
 pub use node::{NodeEpoch, NodeId, Ordinal, ParseNodeIdError};
 pub use session::{ConnectionId, InboxSeq, OwnerEpoch};
 

@@ -70,7 +70,7 @@ pub enum Event {
     Repeated { message: MessageId, qos: QoS },
     /// Its connection has ended without an answer, and it is not repeated.
     GivenUp { message: MessageId },
-    /// PUBACK or PUBREC.
+    /// PUBACK or PUBREC. For a retained message of QoS 0 it is that of a later publish on the same connection.
     Acknowledged { message: MessageId },
     /// Messages of this topic may be refused from now on.
     MayOverflow { topic: String },
@@ -78,6 +78,8 @@ pub enum Event {
     Refused { message: MessageId },
     /// SUBSCRIBEs may be refused from now on. A refusal is recorded as an UNSUBSCRIBE with its answer.
     MayRefuseFilters,
+    /// The brokers of this history have only a few packet ids, which come round all the time.
+    FewPacketIds,
     /// SUBSCRIBE or UNSUBSCRIBE. A session has one request at a time.
     Requested { session: SessionId, filter: String, subscribe: bool },
     /// SUBACK or UNSUBACK.

@@ -82,6 +82,7 @@ fn a_packet_id_comes_again_with_its_message_and_dup() {
 fn a_packet_id_has_a_new_message_when_the_ids_have_come_round() {
     let round: Vec<Event> = (1..=49_151_u16).flat_map(|packet| got(packet.into(), packet)).collect();
     violates(&[], &[&round, &got(50_000, 1)]);
+    violates(&[], &[&[Event::FewPacketIds], &got(1, 1), &got(2, 1)]);
     violates(&["dup"], &[&round, &got(1, 1)]);
     violates(&["dup"], &[&round, &got(50_000, 1), &got(50_001, 1)]);
 }
@@ -136,6 +137,21 @@ fn a_subscription_gets_the_last_retained_message() {
     violates(&[], &[&stored, &subscribed(SESSION, EVERYTHING), &copy(2)]);
     violates(&["retained"], &[&stored, &subscribed(SESSION, TOPIC), &copy(1)]);
     violates(&["retained"], &[&stored, &subscribed(SESSION, EVERYTHING)]);
+}
+
+#[test]
+fn the_reader_of_everything_gets_the_last_message_of_qos_0() {
+    let stored =
+        [acknowledged(1, true), acknowledged(2, true), subscribed(SessionId::Transient(9), EVERYTHING)].concat();
+    let copy = |connection, message| {
+        [Event::Displayed {
+            connection,
+            received: Received { qos: QoS::AtMostOnce, retain: true, ..received(message, 0) },
+        }]
+    };
+    violates(&[], &[&stored, &copy(9, 2)]);
+    violates(&["retained"], &[&stored, &copy(9, 1)]);
+    violates(&["retained"], &[&stored, &copy(8, 2)]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use covey_codec::{MqttStr, QoS};
-use covey_types::{NodeEpoch, NodeId};
+use covey_types::{Knob, NodeEpoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::rows::{self, Rows, Unreadable};
@@ -22,11 +22,11 @@ use written::Written;
 /// Most writes in one entry. A node proposes one entry at a time, so it awaits the outcomes of no more than these.
 pub const MAX_WRITES: usize = 128;
 /// Most messages in a slice.
-const SLICE_MESSAGES: usize = 64;
+const SLICE_MESSAGES: Knob = Knob::new(64, 1);
 /// Bytes of messages from which on a slice ends.
 const SLICE_BYTES: usize = 1 << 20;
 /// Most topics that are looked at for a slice, whether they match or not.
-const SLICE_VISITS: usize = 256;
+const SLICE_VISITS: Knob = Knob::new(256, 2);
 /// Bytes of the topics that were looked at from which on a slice ends.
 const SLICE_TOPIC_BYTES: usize = 64 << 10;
 /// Bytes that a message is charged besides its body, for its place in the maps. Its topic is a part of the body.
@@ -314,8 +314,8 @@ impl RetainedState {
                 bytes += message.body.len();
                 found.push((name.clone(), message));
             }
-            let has_room = found.len() < SLICE_MESSAGES && bytes < SLICE_BYTES;
-            if has_room && visits < SLICE_VISITS && topic_bytes < SLICE_TOPIC_BYTES {
+            let has_room = found.len() < SLICE_MESSAGES.get() && bytes < SLICE_BYTES;
+            if has_room && visits < SLICE_VISITS.get() && topic_bytes < SLICE_TOPIC_BYTES {
                 return ControlFlow::Continue(());
             }
             last = Some(Position::behind(name.as_bytes()));

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use covey_types::Knob;
 use serde::{Deserialize, Serialize};
 
 use super::session::Summary;
@@ -13,7 +14,7 @@ use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
 
 /// Bytes of message bodies that are cached in memory besides their rows.
-const CACHE: usize = 16 << 20;
+const CACHE: Knob = Knob::new(16 << 20, 512);
 /// Bytes that a body takes in the cache, besides its topic and its data.
 const OVERHEAD: usize = 160;
 
@@ -111,12 +112,12 @@ impl Bodies {
         if references.count > 1 {
             self.held.insert(id, Held { references: references.count, size: references.size });
         }
-        if references.is_awaited && body.size() <= CACHE {
+        if references.is_awaited && body.size() <= CACHE.get() {
             self.cached += body.size();
             self.cache.insert(id, body);
         }
         // A queue that is not drained would otherwise keep the cache for as long as it lasts.
-        while self.cached > CACHE
+        while self.cached > CACHE.get()
             && let Some((_, oldest)) = self.cache.pop_first()
         {
             self.cached -= oldest.size();

@@ -3,10 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use covey_types::Knob;
+
 use super::state::ShardState;
 
 /// Subscriptions from which on a filter is popular.
-const SUBSCRIPTIONS_MIN: u32 = 8;
+const SUBSCRIPTIONS_MIN: Knob<u32> = Knob::new(8, 1);
 /// Bytes that a filter counts besides its text.
 const FILTER_BYTES: usize = 64;
 
@@ -17,10 +19,10 @@ pub(super) struct Popular(BTreeSet<(Reverse<u32>, Box<str>)>);
 impl Popular {
     /// Notes that the number of subscriptions with a filter has changed.
     pub(super) fn update(&mut self, filter: &str, before: u32, after: u32) {
-        if before >= SUBSCRIPTIONS_MIN {
+        if before >= SUBSCRIPTIONS_MIN.get() {
             self.0.remove(&(Reverse(before), filter.into()));
         }
-        if after >= SUBSCRIPTIONS_MIN {
+        if after >= SUBSCRIPTIONS_MIN.get() {
             self.0.insert((Reverse(after), filter.into()));
         }
     }

@@ -8,13 +8,13 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use covey_types::InboxSeq;
+use covey_types::{InboxSeq, Knob};
 
 use super::session::{Slot, Summary};
 use crate::capacity::Shrink as _;
 
 /// Bytes from which a chunk takes no further slot. A look at a slot decodes its chunk up to there, and a removal encodes it again.
-const CHUNK_BYTES: usize = 240;
+const CHUNK_BYTES: Knob = Knob::new(240, 16);
 
 /// Slots that were removed, with their sequence numbers.
 pub(super) type Removed = Vec<(InboxSeq, Summary)>;
@@ -151,7 +151,7 @@ impl Slots {
         let identifiers: Vec<Identifier> = slot.identifiers.iter().copied().map(u32::to_ne_bytes).collect();
         let packed = Packed { sequence, slot: slot.summary(), identifiers: &identifiers };
         match self.chunks.back_mut() {
-            Some(chunk) if chunk.bytes.len() < CHUNK_BYTES => return chunk.push(&packed),
+            Some(chunk) if chunk.bytes.len() < CHUNK_BYTES.get() => return chunk.push(&packed),
             Some(full) => full.bytes.shrink_to_fit(),
             None => {}
         }

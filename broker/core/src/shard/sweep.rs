@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use covey_types::Knob;
+
 use super::session::{Inbox, SessionId};
 use super::state::{Effect, ShardState};
 use crate::rows::Rows;
@@ -18,14 +20,14 @@ pub const SWEPT_SUBSCRIPTIONS: u32 = 6;
 /// sessions as have [`SUBSCRIPTIONS_PER_ENTRY`] together.
 pub const SWEPT_MEMBERS: u32 = 11;
 /// Most members that one entry removes from shares.
-const MEMBERS_PER_ENTRY: usize = 1000;
+const MEMBERS_PER_ENTRY: Knob = Knob::new(1000, 1);
 /// Most subscriptions that go at once with their session, and that one entry sweeps. It is not below what an entry adds
 /// ([`FILTERS_PER_OPERATION`](super::FILTERS_PER_OPERATION)), so the sweep keeps up.
-const SUBSCRIPTIONS_PER_ENTRY: usize = 1024;
+const SUBSCRIPTIONS_PER_ENTRY: Knob = Knob::new(1024, 1);
 /// Most slots that one entry removes from discarded inboxes.
-const SLOTS_PER_ENTRY: usize = 1000;
+const SLOTS_PER_ENTRY: Knob = Knob::new(1000, 1);
 /// Most abandoned sessions that one entry ends.
-const SESSIONS_PER_ENTRY: usize = 250;
+const SESSIONS_PER_ENTRY: Knob = Knob::new(250, 1);
 
 impl ShardState {
     /// Returns whether work is left, so that the leader has to propose another entry.
@@ -63,7 +65,7 @@ impl ShardState {
         subscriptions: BTreeMap<Box<str>, Options>,
         has_inline_filters: bool,
     ) {
-        if subscriptions.len() > SUBSCRIPTIONS_PER_ENTRY
+        if subscriptions.len() > SUBSCRIPTIONS_PER_ENTRY.get()
             && self.format_level >= SWEPT_SUBSCRIPTIONS
             && !has_inline_filters
         {
@@ -76,7 +78,7 @@ impl ShardState {
     }
 
     fn sweep_subscriptions(&mut self) {
-        for _ in 0..SUBSCRIPTIONS_PER_ENTRY {
+        for _ in 0..SUBSCRIPTIONS_PER_ENTRY.get() {
             let Some(mut first) = self.discarded_subscriptions.first_entry() else { return };
             let (id, subscription) = (*first.key(), first.get_mut().pop_first());
             if first.get().is_empty() {
@@ -105,7 +107,7 @@ impl ShardState {
             subscriptions += ending.map_or(0, |session| session.profile.subscriptions.len());
             self.leave(id, rows);
             self.remove_if_over(id, rows);
-            if subscriptions >= SUBSCRIPTIONS_PER_ENTRY && self.format_level >= SWEPT_MEMBERS {
+            if subscriptions >= SUBSCRIPTIONS_PER_ENTRY.get() && self.format_level >= SWEPT_MEMBERS {
                 return;
             }
         }
@@ -114,10 +116,10 @@ impl ShardState {
     /// Does as much of the work as one entry may. Below [`BOUNDED_ENTRIES`] it leaves none, because earlier versions cannot read slots
     /// without an inbox.
     pub(super) fn sweep(&mut self, rows: &mut dyn Rows) {
-        self.end_abandoned(SESSIONS_PER_ENTRY, rows);
-        self.end_memberships(MEMBERS_PER_ENTRY, rows);
+        self.end_abandoned(SESSIONS_PER_ENTRY.get(), rows);
+        self.end_memberships(MEMBERS_PER_ENTRY.get(), rows);
         self.sweep_subscriptions();
-        let mut left = if self.has_bounded_entries() { SLOTS_PER_ENTRY } else { usize::MAX };
+        let mut left = if self.has_bounded_entries() { SLOTS_PER_ENTRY.get() } else { usize::MAX };
         while left > 0
             && let Some((id, mut inbox)) = self.discarded.pop_first()
         {

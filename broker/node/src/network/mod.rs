@@ -11,7 +11,7 @@ use std::time::Duration;
 use covey_contract::proto::{AwaitRouteRequest, Frame};
 use covey_raft::{Channels, Purpose, RaftGroups, unless_replaced};
 use covey_rpc::Client;
-use covey_types::{GroupId, NodeId, ShardId};
+use covey_types::{GroupId, Knob, NodeId, ShardId};
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -25,7 +25,7 @@ use crate::transient::{self, PeerDialer, Stream};
 
 /// Most calls that wait for a route at the meta leader. Each change of routes makes one, and all of them wait for the lease of a dead node. They
 /// must not use up the calls of their connection, which also carries the renewals.
-const MAX_ROUTE_CALLS: usize = 256;
+const MAX_ROUTE_CALLS: Knob = Knob::new(256, 1);
 
 /// The report of each other member; `None` for one that was not reached.
 pub(crate) type Reports = BTreeMap<NodeId, Option<Report>>;
@@ -79,7 +79,7 @@ impl Network {
             grantor,
             links: AtomicU64::new(1),
             is_called: AtomicBool::new(false),
-            route_calls: Semaphore::new(MAX_ROUTE_CALLS),
+            route_calls: Semaphore::new(MAX_ROUTE_CALLS.get()),
             observer,
         })
     }

@@ -12,6 +12,7 @@ use covey_core::topic::{Name, Tree};
 use covey_mqtt::crowding;
 use covey_mqtt::session::Message;
 use covey_supervise::sleep_period;
+use covey_types::Knob;
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
@@ -19,9 +20,9 @@ use tokio::time::timeout;
 use crate::state::ShardReplica;
 
 /// Subscriptions from which on a message is a broadcast.
-const AUDIENCE_MIN: u32 = 64;
+const AUDIENCE_MIN: Knob<u32> = Knob::new(64, 1);
 /// Deliveries that the unanswered broadcasts of a node may cause.
-const WINDOW: u32 = 16_384;
+const WINDOW: Knob<u32> = Knob::new(16_384, 8);
 /// Broadcasts that fit into the window however many sessions they reach. Those that travel together share entries and TCP segments.
 const BROADCASTS_MIN: u32 = 8;
 /// Number of windows for users. Users whose names have the same hash share one.
@@ -65,7 +66,7 @@ impl Permit {
 
 impl Default for Broadcasts {
     fn default() -> Self {
-        let window = || Arc::new(Semaphore::new(WINDOW as usize));
+        let window = || Arc::new(Semaphore::new(WINDOW.get() as usize));
         Self { audiences: RwLock::default(), window: window(), user_windows: std::array::from_fn(|_| window()) }
     }
 }
@@ -106,7 +107,11 @@ impl Broadcasts {
 
     /// Returns the room that a message takes in the window; 0 if it is no broadcast.
     fn charge(&self, message: &Message) -> u32 {
-        if message.qos == QoS::AtMostOnce { 0 } else { self.audience(&message.topic).min(WINDOW / BROADCASTS_MIN) }
+        if message.qos == QoS::AtMostOnce {
+            0
+        } else {
+            self.audience(&message.topic).min(WINDOW.get() / BROADCASTS_MIN)
+        }
     }
 
     /// Returns the subscriptions with popular filters that match the topic; 0 if they are too few for a broadcast.
@@ -117,7 +122,7 @@ impl Broadcasts {
         {
             audiences.matches(&name, |_, count| sessions = sessions.saturating_add(*count));
         }
-        if sessions < AUDIENCE_MIN { 0 } else { sessions }
+        if sessions < AUDIENCE_MIN.get() { 0 } else { sessions }
     }
 
     /// Keeps counting the subscribers in the replicas of this node. Sessions are spread evenly, so any replica shows a broadcast.

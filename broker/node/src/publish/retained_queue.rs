@@ -10,11 +10,12 @@ use std::hash::BuildHasher as _;
 
 use covey_core::capacity::Shrink as _;
 use covey_core::retained::{MAX_WRITES, Outcome, Write};
+use covey_types::Knob;
 use tokio::sync::oneshot;
 
 /// Most bytes in one entry, unless a single message is larger: an entry that exceeds the message limit between nodes
 /// would block the group.
-const MAX_BATCH_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: Knob = Knob::new(1 << 20, 64);
 
 /// A write that waits.
 #[derive(Debug)]
@@ -70,7 +71,7 @@ impl RetainedQueue {
         while let Some((&place, job)) = self.jobs.first_key_value().filter(|_| batch.len() < MAX_WRITES) {
             let (topic, publisher) = self.keys(job);
             bytes += job.write.body.len() + job.write.topic.len();
-            if !topics.insert(topic) || (bytes > MAX_BATCH_BYTES && !batch.is_empty()) {
+            if !topics.insert(topic) || (bytes > MAX_BATCH_BYTES.get() && !batch.is_empty()) {
                 break;
             }
             for key in publisher.into_iter().chain([topic]) {
@@ -142,6 +143,6 @@ mod tests {
         };
         assert_eq!(lengths(MAX_WRITES + 1, 1, 0), [MAX_WRITES, 1]);
         assert_eq!(lengths(10, 60_000, 60_000), [8, 2]);
-        assert_eq!(lengths(2, 1, 2 * MAX_BATCH_BYTES), [1, 1]);
+        assert_eq!(lengths(2, 1, 2 * MAX_BATCH_BYTES.get()), [1, 1]);
     }
 }

@@ -65,7 +65,7 @@ pub(crate) enum Fill {
 impl Fill {
     /// Returns the fill for a publish of an open connection.
     pub(crate) fn of(message: &Message) -> Self {
-        if message::size(message) > LARGE_BYTES { Self::Large } else { Self::Window }
+        if message::size(message) > LARGE_BYTES.get() { Self::Large } else { Self::Window }
     }
 
     /// Returns the fill for the next shard of a message. Only the first one paces a large message: the parts of several shards might
@@ -77,9 +77,9 @@ impl Fill {
     /// Returns the bytes in a window above which the message waits.
     pub(crate) fn bytes(self) -> usize {
         match self {
-            Self::Large | Self::Window => WINDOW_BYTES,
-            Self::Stored => WINDOW_BYTES / 2 * 3,
-            Self::Will | Self::UnqueuedWill => WINDOW_BYTES * 2,
+            Self::Large | Self::Window => WINDOW_BYTES.get(),
+            Self::Stored => WINDOW_BYTES.get() / 2 * 3,
+            Self::Will | Self::UnqueuedWill => WINDOW_BYTES.get() * 2,
         }
     }
 }

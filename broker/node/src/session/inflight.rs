@@ -7,17 +7,19 @@ use std::collections::BTreeMap;
 
 use covey_codec::{PacketId, QoS};
 use covey_mqtt::session::{Close, Delivery, Event};
-use covey_types::InboxSeq;
+use covey_types::{InboxSeq, Knob};
 
 use crate::publish::message;
 use crate::shard::Item;
 
 /// Highest packet id of deliveries.
-pub(crate) const PACKET_IDS: u64 = 49_151;
+pub(crate) const LAST_PACKET: u16 = 49_151;
+/// Number of the packet ids that a durable session uses in turn.
+pub(crate) const PACKET_IDS: Knob<u64> = Knob::new(LAST_PACKET as u64, 7);
 
 /// Returns the packet id of a number that counts deliveries: 1 + `number` mod [`PACKET_IDS`].
 pub(crate) fn packet_of(number: u64) -> Option<PacketId> {
-    u16::try_from(1 + number % PACKET_IDS).ok().and_then(PacketId::new)
+    u16::try_from(1 + number % PACKET_IDS.get()).ok().and_then(PacketId::new)
 }
 
 /// Deliveries of a durable session over one connection.
@@ -119,10 +121,10 @@ pub(super) mod tests {
     fn a_packet_id_that_the_client_still_holds_is_not_given_to_another_message() {
         let mut durable = Inflight::default();
         durable.take(vec![item(5)]);
-        let (events, again) = durable.take(vec![item(5 + PACKET_IDS), item(6 + PACKET_IDS)]);
+        let (events, again) = durable.take(vec![item(5 + PACKET_IDS.get()), item(6 + PACKET_IDS.get())]);
         assert!(matches!(events[..], [Event::Close(_)]) && again.is_empty(), "{events:?}");
         assert_eq!(durable.acknowledge(packet_of(5).unwrap()), Some(InboxSeq::new(5)));
-        assert!(durable.take(vec![item(7 + PACKET_IDS)]).0.is_empty());
+        assert!(durable.take(vec![item(7 + PACKET_IDS.get())]).0.is_empty());
     }
 
     #[test]
@@ -165,7 +167,7 @@ pub(super) mod tests {
     #[test]
     fn a_packet_id_comes_again_only_after_all_others() {
         let first = packet_of(0);
-        assert!((1..PACKET_IDS).all(|number| packet_of(number) != first));
-        assert_eq!(packet_of(PACKET_IDS), first);
+        assert!((1..PACKET_IDS.get()).all(|number| packet_of(number) != first));
+        assert_eq!(packet_of(PACKET_IDS.get()), first);
     }
 }

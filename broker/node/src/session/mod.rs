@@ -28,7 +28,9 @@ mod will_wait;
 pub(crate) use connect::CLAIM_TIMEOUT;
 pub use connect::NodeSessions;
 pub(crate) use context::SessionContext;
-pub(crate) use inflight::{Full, PACKET_IDS, packet_of};
+#[cfg(test)]
+pub(crate) use inflight::packet_of;
+pub(crate) use inflight::{Full, LAST_PACKET, PACKET_IDS};
 pub use local::Surveyed;
 pub use node_session::NodeSession;
 pub(crate) use registry::Registry;

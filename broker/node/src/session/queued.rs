@@ -8,7 +8,7 @@ use covey_core::shard::{Once, Operation, Outcome, Publication};
 use covey_mqtt::budget::Budget;
 use covey_mqtt::scheduler::let_receivers_pass;
 use covey_mqtt::session::{Close, Message};
-use covey_types::OwnerEpoch;
+use covey_types::{Knob, OwnerEpoch};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use tokio::sync::oneshot;
@@ -24,7 +24,7 @@ use crate::publish::{Attempt, Fill, PendingAck, Permit, Unrouted, message};
 use crate::turn::Turn;
 
 /// Most publishes of a session whose commits overlap.
-const MAX_TOGETHER: usize = 64;
+const MAX_TOGETHER: Knob = Knob::new(64, 2);
 /// QoS 2 numbers of a session that shards and nodes remember besides those of its unanswered publishes. A client that never releases
 /// a packet id would make them remember all later ones.
 const MAX_REMEMBERED: u64 = 4096;
@@ -72,7 +72,7 @@ impl NodeSession {
     /// Returns `None` if publishes are left.
     async fn route_while_leased(&self, commits: &mut Commits) -> Option<()> {
         loop {
-            let next = if commits.running.len() < MAX_TOGETHER { self.queue.lock().pop() } else { None };
+            let next = if commits.running.len() < MAX_TOGETHER.get() { self.queue.lock().pop() } else { None };
             if let Some(mut publish) = next {
                 commits.qos_0 += usize::from(publish.message.qos == QoS::AtMostOnce);
                 let is_alone = publish.is_alone();

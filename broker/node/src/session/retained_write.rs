@@ -6,13 +6,14 @@
 use covey_codec::QoS;
 use covey_core::retained::Outcome;
 use covey_mqtt::session::Message;
+use covey_types::Knob;
 use futures::future::{FutureExt as _, Shared};
 use tokio::sync::oneshot;
 
 use super::publish_queue::QueuedPublish;
 
 /// Most messages that one write supersedes. Its own is routed behind them, and the next write of the topic should not overtake it.
-const MAX_SUPERSEDED: usize = 512;
+const MAX_SUPERSEDED: Knob = Knob::new(512, 2);
 
 /// A write that was requested for a publish.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl RetainedWrite {
     ) -> Self {
         // The newest one must pass no other publish. If that had to wait, it would be stored and then routed late, or never.
         let sharing: Vec<_> = waiting
-            .take(if may_share(message) { MAX_SUPERSEDED } else { 0 })
+            .take(if may_share(message) { MAX_SUPERSEDED.get() } else { 0 })
             .take_while(|later| later.message.topic == message.topic && may_share(&later.message) && !later.is_alone())
             .collect();
         let stored = store(sharing.last().map(|newest| &newest.message)).shared();

@@ -9,7 +9,7 @@ use covey_core::capacity::Shrink as _;
 use covey_core::subscriptions::{Matches, Options, QosCounts, matching, route_bytes, subscription_bytes};
 use covey_core::topic::{Filter, Name, PATTERN_LEVELS, Tree};
 use covey_mqtt::budget::Budget;
-use covey_types::{ConnectionId, NodeEpoch};
+use covey_types::{ConnectionId, Knob, NodeEpoch};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tonic::Status;
@@ -21,11 +21,11 @@ use crate::frame;
 use crate::memory_use::MemoryUse;
 
 /// Bytes of filters from which a frame is full. The follower reopens a stream on which no whole frame arrives for some seconds.
-const MAX_FRAME_BYTES: usize = 256 << 10;
+const MAX_FRAME_BYTES: Knob = Knob::new(256 << 10, 8);
 /// Bytes that a change is charged besides its frame.
 const CHANGE_BYTES: usize = 128;
 /// Charged bytes of subscriptions of ended sessions that are removed before other tasks have their turn: about 450 short ones.
-const SWEEP_BYTES: u64 = 64 << 10;
+const SWEEP_BYTES: Knob<u64> = Knob::new(64 << 10, 1);
 
 /// Stream to a node that follows the filters.
 type Follower = mpsc::UnboundedSender<Result<Frame, Status>>;
@@ -108,7 +108,7 @@ impl Filters {
         let mut state = self.state.lock();
         let (mut filters, mut bytes) = (Vec::new(), 0);
         for (filter, counts) in &state.counts {
-            if bytes >= MAX_FRAME_BYTES {
+            if bytes >= MAX_FRAME_BYTES.get() {
                 tell(&follower, Ok(frame::encode(&FromTransient::StatePart(std::mem::take(&mut filters)))));
                 bytes = 0;
             }
@@ -177,7 +177,7 @@ impl State {
     /// Removes [`SWEEP_BYTES`] of the subscriptions of ended sessions. Returns whether more are left.
     fn sweep_some(&mut self, unsent: &Budget) -> bool {
         let mut bytes = 0;
-        while bytes < SWEEP_BYTES
+        while bytes < SWEEP_BYTES.get()
             && let Some((connection, filters)) = self.ended.front_mut()
         {
             let (connection, filter) = (*connection, filters.pop());

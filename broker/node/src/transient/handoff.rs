@@ -17,7 +17,7 @@ use covey_core::meta::{Answer, Command};
 use covey_mqtt::scheduler::Class;
 use covey_peer::Pool;
 use covey_raft::{Purpose, RaftGroups};
-use covey_types::{GroupId, NodeEpoch, NodeId};
+use covey_types::{GroupId, Knob, NodeEpoch, NodeId};
 use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -35,7 +35,7 @@ use crate::tasks::Tasks;
 /// Hints may take the budget of a node divided by this. That is half of the burst that one session may hold (docs/adr/0058-bursts.md).
 const BUDGET_DIVISOR: u64 = 16;
 /// Most bytes of one hint. Routes and the ends of epochs wait behind it in meta.
-const HINT_BYTES: u64 = 1 << 20;
+const HINT_BYTES: Knob<u64> = Knob::new(1 << 20, 1 << 10);
 /// Time between two looks at the nodes whose receipts are awaited.
 const LOOK_INTERVAL: Duration = Duration::from_millis(40);
 /// A node that has sent a frame on its stream within this time gets no hints.
@@ -158,7 +158,7 @@ impl Handoff {
     /// Commits the oldest messages without a receipt, and answers their publishers. Returns whether it has done so.
     async fn store_hint(&self, node: NodeId, peer: &Outgoing, tallies: &Tallies) -> bool {
         let MemoryUse { used, limit } = self.memory_use();
-        let Some(hint) = peer.next_hint(limit.saturating_sub(used).min(HINT_BYTES)) else { return false };
+        let Some(hint) = peer.next_hint(limit.saturating_sub(used).min(HINT_BYTES.get())) else { return false };
         if hint.messages.is_empty() {
             if tallies.refused.add(1).is_some() {
                 warn!(

@@ -11,7 +11,7 @@ use covey_core::capacity::Shrink as _;
 use covey_mqtt::session::{Delivery, Event};
 
 use crate::publish::message;
-use crate::session::{Full, packet_of};
+use crate::session::{Full, LAST_PACKET};
 
 /// Most unacknowledged deliveries, as for a durable session.
 const MAX_WINDOW: u16 = 128;
@@ -130,7 +130,7 @@ impl Queue {
     /// Returns the next packet id that is not in use.
     fn free_packet(&mut self) -> Option<PacketId> {
         loop {
-            let packet = packet_of(self.last.into())?;
+            let packet = PacketId::new(1 + self.last % LAST_PACKET)?;
             self.last = packet.get();
             if !self.unacknowledged.contains_key(&packet) {
                 return Some(packet);
@@ -168,7 +168,7 @@ mod tests {
 
     use super::*;
     use crate::publish::message::sample;
-    use crate::session::PACKET_IDS;
+    use crate::session::packet_of;
 
     fn waiting() -> Delivery {
         Delivery::new(sample(), vec![])
@@ -261,7 +261,7 @@ mod tests {
     fn a_packet_id_is_not_used_again_before_it_is_acknowledged_2_2_1_4() {
         let mut transient = Queue::new(2);
         let kept = sent(&mut transient);
-        for _ in 0..=PACKET_IDS {
+        for _ in 0..=LAST_PACKET {
             let next = sent(&mut transient);
             assert_ne!(next, kept);
             assert!(transient.acknowledge(next));

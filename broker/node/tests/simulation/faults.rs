@@ -17,7 +17,7 @@ use crate::operator::{LEFT, Operator};
 use crate::plan::{Plan, Subject};
 use crate::scheduler::now;
 use crate::world::World;
-use crate::{ballast, departure, full_queues, recovery, retained_limit, subscription_limit, timers};
+use crate::{ballast, departure, full_queues, knobs, recovery, retained_limit, subscription_limit, timers};
 
 /// Name of the count of faults that cut links.
 pub(crate) const PARTITIONS: &str = "partitions";
@@ -77,7 +77,10 @@ pub(crate) enum Fault {
 pub(crate) fn run(seed: u64, root: &Path) {
     let mut rng = StdRng::seed_from_u64(seed);
     let plan = Plan::of(seed, &mut rng);
-    tracing::info!(plan.nodes, ?plan.write_time, ?plan.link_delay, ?plan.pace, plan.burst, ?plan.kinds);
+    tracing::info!(plan.nodes, ?plan.write_time, ?plan.link_delay, ?plan.pace, plan.burst, plan.small_knobs, ?plan.kinds);
+    if plan.small_knobs > 0 {
+        knobs::begin(seed, &plan);
+    }
     let mut world = World::new(&plan, root);
     prepare(&mut world, &plan);
     world.pace = plan.pace;

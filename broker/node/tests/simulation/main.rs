@@ -27,6 +27,7 @@ mod formation;
 mod full_queues;
 mod hints;
 mod history;
+mod knobs;
 mod machine;
 mod network;
 mod operator;
@@ -64,6 +65,7 @@ const EXPECTED: &[&str] = &[
     world::ELECTIONS,
     world::HINTS,
     replicas::COMPARED,
+    knobs::SEEDS,
     "crashes",
     faults::PARTITIONS,
     "takeovers",
@@ -115,6 +117,7 @@ const EXPECTED: &[&str] = &[
     "clean starts",
     "deliveries at QoS 0",
     "retained copies at QoS 0",
+    "last messages read at QoS 0",
     "live copies behind retained ones",
 ];
 

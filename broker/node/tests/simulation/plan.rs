@@ -61,6 +61,8 @@ pub(crate) struct Plan {
     pub(crate) schedule: Option<fn(&mut World)>,
     /// Set if one client has sessions with thousands of filters.
     pub(crate) has_ballast: bool,
+    /// Chance of each [knob](crate::knobs) to be small, in quarters.
+    pub(crate) small_knobs: u32,
     pub(crate) subject: Option<Subject>,
     /// Set if the seed ends with the [end of all sessions](crate::departure).
     pub(crate) departs: bool,
@@ -138,6 +140,9 @@ impl Plan {
             _ => None,
         };
         let schedule = schedule_of(seed, subject);
+        // Schedules time the nodes, and thousands of filters would take thousands of entries.
+        let needs_usual_knobs = schedule.is_some() || has_ballast || subject == Some(Subject::SubscriptionLimit);
+        let small_knobs = if needs_usual_knobs || (seed % 17).is_multiple_of(2) { 0 } else { rng.random_range(1..=4) };
         // The times in the schedules assume fast disks and links.
         let mut time =
             |millis: [u64; 3]| Duration::from_millis(if schedule.is_some() { millis[0] } else { pick(&millis, rng) });
@@ -151,6 +156,7 @@ impl Plan {
             formation: if schedule.is_some() { formation::without_faults } else { formation_of(seed) },
             schedule,
             has_ballast,
+            small_knobs,
             subject,
             departs: seed % 11 == 4,
             faults,

@@ -11,10 +11,10 @@ use rand::rngs::StdRng;
 use crate::client::{Client, Pace, Role};
 use crate::disk::Unsynced;
 use crate::faults::move_leaders;
-use crate::history;
 use crate::machine::Start;
 use crate::scheduler::now;
 use crate::world::World;
+use crate::{history, knobs};
 
 /// Name of the count of recoveries.
 pub(crate) const RECOVERIES: &str = "recoveries";
@@ -35,6 +35,7 @@ pub(crate) fn run(world: &mut World, rng: &mut StdRng) {
     history::count(RECOVERIES);
     world.settle();
     history::discard();
+    knobs::record_exceptions();
     world.clients.iter().for_each(Client::record_subscriptions);
 }
 

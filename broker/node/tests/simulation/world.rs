@@ -75,9 +75,10 @@ impl World {
         for (number, role) in roles.into_iter().enumerate() {
             world.clients.push(Client::new(number, role, [QoS::AtLeastOnce, QoS::ExactlyOnce][number % 2]));
         }
-        // After a refusal a device would read a will that is older than its last acknowledged message.
+        // After a refusal a device would read a will that is older than its last acknowledged message. A sensor would not learn of it.
         if plan.subject != Some(Subject::RetainedLimit) {
             world.add_client(Role::Device, QoS::AtLeastOnce);
+            world.add_client(Role::Sensor, QoS::AtLeastOnce);
         }
         for role in [Role::Worker, Role::Worker, Role::TransientWorker] {
             world.add_client(role, QoS::AtLeastOnce);

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use covey_contract::proto;
 use covey_supervise::sleep_period;
+use covey_types::Knob;
 use futures::stream::{BoxStream, Peekable};
 use futures::{FutureExt as _, Stream, StreamExt};
 use openraft::errors::{RPCError, Timeout};
@@ -28,7 +29,7 @@ use super::client::{failed, read_appended};
 use super::transfer_time;
 
 /// Most unanswered requests of one stream.
-const WINDOW: usize = 16;
+const WINDOW: Knob = Knob::new(16, 4);
 /// Bytes of their commands from which on no further request is sent. One entry can be as large as the largest packet.
 const WINDOW_BYTES: usize = 16 << 20;
 
@@ -66,7 +67,8 @@ struct State {
 
 impl State {
     fn is_full(&self) -> bool {
-        self.unanswered.len() >= WINDOW || self.unanswered.iter().map(|sent| sent.bytes).sum::<usize>() >= WINDOW_BYTES
+        self.unanswered.len() >= WINDOW.get()
+            || self.unanswered.iter().map(|sent| sent.bytes).sum::<usize>() >= WINDOW_BYTES
     }
 }
 

@@ -1,6 +1,7 @@
 //! DUP is 1 on what an earlier connection was sent: a packet id that comes again has the same message, and DUP.
 //!
-//! A broker counts the packet ids of a session upwards, so an id gets another message only when the ids have come round.
+//! A broker counts the packet ids of a session upwards, so an id gets another message only when the ids have come round. With few
+//! ids a client cannot tell that from a repetition, and nothing is judged.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,11 @@ pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
     // The message of each packet id, and the session's total when it first came.
     let mut sent: BTreeMap<(SessionId, u16), (MessageId, u64)> = BTreeMap::new();
     for event in events {
-        let Event::Delivered { session, received, .. } = event else { continue };
+        let (session, received) = match event {
+            Event::Delivered { session, received, .. } => (session, received),
+            Event::FewPacketIds => break,
+            _ => continue,
+        };
         let (total, id) = (totals.entry(*session).or_default(), (*session, received.packet));
         match sent.get(&id).copied() {
             Some((first, then)) if first == received.message || *total - then < ROUND => {

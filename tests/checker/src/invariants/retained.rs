@@ -17,7 +17,7 @@ pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
     let (mut overflowing, mut retried, mut newest_live) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
     let mut stored: BTreeMap<&String, MessageId> = BTreeMap::new();
     // Oldest message that a session may get as a retained copy. Copies for its first SUBSCRIBE may arrive after later ones.
-    let mut oldest: BTreeMap<(&SessionId, &String), MessageId> = BTreeMap::new();
+    let mut oldest: BTreeMap<(SessionId, &String), MessageId> = BTreeMap::new();
     for event in events {
         match event {
             Event::Published { message, topic, retain: true } => {
@@ -32,14 +32,14 @@ pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
             }
             Event::Acknowledged { message } => stored.extend(topics.get(message).map(|topic| (*topic, *message))),
             Event::Requested { session, filter, .. } if filter == EVERYTHING => {
-                oldest.extend(stored.iter().map(|(topic, message)| ((session, *topic), *message)));
+                oldest.extend(stored.iter().map(|(topic, message)| ((*session, *topic), *message)));
                 unread = stored.keys().copied().collect();
             }
             Event::Requested { session, filter, .. } => {
-                oldest.entry((session, filter)).or_insert_with(|| stored.get(filter).copied().unwrap_or(0));
+                oldest.entry((*session, filter)).or_insert_with(|| stored.get(filter).copied().unwrap_or(0));
             }
             Event::Delivered { session, received, .. } if !received.dup => {
-                let (oldest, message) = (oldest.entry((session, &received.topic)).or_default(), received.message);
+                let (oldest, message) = (oldest.entry((*session, &received.topic)).or_default(), received.message);
                 let live = newest_live.entry((session, &received.topic)).or_insert(0);
                 if received.retain {
                     count(judged, "retained copies");
@@ -53,6 +53,16 @@ pub(super) fn check(events: &[Event], judged: &mut Counts) -> Verdict {
                     }
                 } else {
                     *live = message.max(*live);
+                }
+            }
+            // A subscription at QoS 0 has no request in the history, so only the reader of everything is judged.
+            Event::Displayed { connection, received } if received.retain => {
+                let session = SessionId::Transient(*connection);
+                let Some(&oldest) = oldest.get(&(session, &received.topic)) else { continue };
+                count(judged, "last messages read at QoS 0");
+                unread.remove(&received.topic);
+                if received.message < oldest {
+                    return Err(format!("{session:?} got message {}, which {oldest} had replaced", received.message));
                 }
             }
             _ => {}

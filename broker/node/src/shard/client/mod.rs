@@ -173,7 +173,7 @@ impl ShardClient {
             transfer_time: covey_raft::transfer_time(max_packet_size),
             state: Mutex::default(),
             window: window::window(),
-            large_window: Budget::new(window::LARGE_WINDOW_BYTES),
+            large_window: Budget::new(window::LARGE_WINDOW_BYTES.get()),
             qos0_window: window::window(),
             membership_window: window::window(),
             claim_turns: ClaimTurns::default(),

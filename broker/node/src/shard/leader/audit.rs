@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use covey_core::shard::{Operation, ShareId};
 use covey_mqtt::budget::Budget;
+use covey_types::Knob;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::Instant;
@@ -21,7 +22,7 @@ const INTERVAL: Duration = Duration::from_mins(1);
 /// Time before the first round of a term: until then the nodes have told which members are connected.
 const FIRST: Duration = Duration::from_secs(5);
 /// Most questions at once. Each is an operation in the log of the session's shard; those that arrive together share an entry.
-const QUESTIONS: usize = 1000;
+const QUESTIONS: Knob = Knob::new(1000, 1);
 
 /// A member without a connection: the share, the client id, and the number of its SUBSCRIBE.
 pub(super) type Doubtful = (ShareId, Box<str>, u64);
@@ -67,7 +68,7 @@ impl Leader {
                 .filter(|(id, (client, member))| member.bound_to.is_none() && !term.shares.is_connected(*id, client));
             audit.queue = doubtful.map(|(id, (client, member))| (id, client.clone(), member.joined)).collect();
         }
-        for _ in audit.questions.len()..QUESTIONS {
+        for _ in audit.questions.len()..QUESTIONS.get() {
             let Some((id, client, joined)) = audit.queue.pop_front_if(|_| !audit.window.is_exceeded()) else { return };
             let Some(share) = state.share(id) else { continue };
             let answer = self.context.has_subscription(client.clone(), share.text().into());

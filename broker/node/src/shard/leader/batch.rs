@@ -12,7 +12,7 @@ use covey_core::capacity::Shrink as _;
 use covey_core::shard::{ENTRY_WORK, Entry, Operation, Outcome, QueueLimits, ShardState};
 use covey_mqtt::budget::Charge;
 use covey_raft::Pipeline;
-use covey_types::OwnerEpoch;
+use covey_types::{Knob, OwnerEpoch};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use parking_lot::Mutex;
@@ -25,9 +25,9 @@ use crate::shard::late_ends::LateEnds;
 use crate::shard::link::LinkId;
 
 /// Most operations in one entry.
-pub(super) const MAX_OPERATIONS: usize = 256;
+pub(super) const MAX_OPERATIONS: Knob = Knob::new(256, 3);
 /// Most bytes in one entry, unless a single operation is larger.
-const MAX_BYTES: usize = 1 << 20;
+const MAX_BYTES: Knob = Knob::new(1 << 20, 256);
 /// Most entries in flight.
 const MAX_IN_FLIGHT: usize = 8;
 /// From this many entries in flight on, only a full entry is proposed; further operations are collected.
@@ -147,7 +147,7 @@ impl Batch {
     }
 
     fn is_full(&self) -> bool {
-        self.queue.len() >= MAX_OPERATIONS || self.bytes >= MAX_BYTES || self.has_much_work
+        self.queue.len() >= MAX_OPERATIONS.get() || self.bytes >= MAX_BYTES.get() || self.has_much_work
     }
 
     /// Queues an operation. It is proposed by the next [`propose`](Self::propose).
@@ -256,9 +256,9 @@ impl Batch {
         // Behind the round there may be operations that came after acknowledgements which are not queued yet.
         let most = if self.round == 0 {
             self.begin_round(acknowledgements());
-            MAX_OPERATIONS
+            MAX_OPERATIONS.get()
         } else {
-            MAX_OPERATIONS.min(self.round)
+            MAX_OPERATIONS.get().min(self.round)
         };
         let most = most.min(self.queue.len());
         let (mut operations, mut waiters, mut bytes, mut work) =
@@ -266,7 +266,7 @@ impl Batch {
         while operations.len() < most
             && let Some((operation, waiter, size)) = self.queue.pop_front_if(|(operation, _, size)| {
                 work += state.work(operation);
-                operations.is_empty() || (bytes + *size <= MAX_BYTES && work <= ENTRY_WORK)
+                operations.is_empty() || (bytes + *size <= MAX_BYTES.get() && work <= ENTRY_WORK)
             })
         {
             bytes += size;
@@ -309,7 +309,7 @@ impl Batch {
 /// Returns the bytes of an operation in an entry.
 fn size(operation: &Operation) -> usize {
     // Counting does not fail. If it did, the operation would get an entry of its own.
-    postcard::experimental::serialized_size(operation).unwrap_or(MAX_BYTES)
+    postcard::experimental::serialized_size(operation).unwrap_or_else(|_| MAX_BYTES.get())
 }
 
 #[cfg(test)]
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn acknowledgements_precede_later_operations_and_do_not_hold_up_earlier_ones() {
         let (mut batch, many, later) =
-            (Batch::new(0), acknowledgements(MAX_OPERATIONS), Operation::WillDone { will: 1 });
+            (Batch::new(0), acknowledgements(MAX_OPERATIONS.get()), Operation::WillDone { will: 1 });
         batch.push(Operation::Sweep, Waiter::None);
         assert_eq!(take(&mut batch, &many), many);
         batch.push(later.clone(), Waiter::None);
@@ -385,10 +385,10 @@ mod tests {
     #[test]
     fn a_long_queue_does_not_hold_up_acknowledgements() {
         let (mut batch, few) = (Batch::new(0), acknowledgements(10));
-        (0..10 * MAX_OPERATIONS).for_each(|_| batch.push(Operation::Sweep, Waiter::None));
+        (0..10 * MAX_OPERATIONS.get()).for_each(|_| batch.push(Operation::Sweep, Waiter::None));
         for _ in 0..10 {
             let entry = take(&mut batch, &few);
-            assert!(entry.starts_with(&few) && entry.len() == MAX_OPERATIONS);
+            assert!(entry.starts_with(&few) && entry.len() == MAX_OPERATIONS.get());
         }
     }
 
@@ -403,10 +403,10 @@ mod tests {
         assert_eq!(take(&mut batch, &[]), [done.clone(), Operation::Sweep, done.clone()]);
         batch.flush();
         assert!(!batch.is_due(), "there is nothing to flush");
-        (1..MAX_OPERATIONS).for_each(|_| batch.defer(done.clone(), Waiter::None));
+        (1..MAX_OPERATIONS.get()).for_each(|_| batch.defer(done.clone(), Waiter::None));
         assert!(!batch.is_due());
         batch.defer(done.clone(), Waiter::None);
-        assert!(batch.is_due() && take(&mut batch, &[]).len() == MAX_OPERATIONS);
+        assert!(batch.is_due() && take(&mut batch, &[]).len() == MAX_OPERATIONS.get());
         batch.defer(done, Waiter::None);
         batch.flush();
         assert!(batch.is_due());
@@ -418,7 +418,7 @@ mod tests {
         let (client, owner, filter) = (Box::from("c"), OwnerEpoch::FIRST, "x".repeat(60_000).into());
         let empty_slice = Operation::DeliverRetained { client, owner, filter, messages: Vec::new(), last: true };
         (0..20).for_each(|_| batch.push(empty_slice.clone(), Waiter::None));
-        (0..2).for_each(|_| batch.push_with_outcome(Operation::Sweep, Waiter::None, MAX_BYTES));
+        (0..2).for_each(|_| batch.push_with_outcome(Operation::Sweep, Waiter::None, MAX_BYTES.get()));
         assert_eq!([(); 5].map(|()| take(&mut batch, &[]).len()), [17, 3, 1, 1, 0]);
     }
 

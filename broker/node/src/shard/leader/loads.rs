@@ -12,7 +12,7 @@ use std::time::Duration;
 use covey_core::shard::{Body, SessionId, ShardState, Slot};
 use covey_mqtt::budget::Budget;
 use covey_raft::{Fatal, RowReader};
-use covey_types::GroupId;
+use covey_types::{GroupId, Knob};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::error;
@@ -22,14 +22,14 @@ use super::{Leader, Term, note_acknowledged, send_all};
 use crate::window::WINDOW_BYTES;
 
 /// Bytes from which a load for deliveries takes no further message.
-const LOAD_BYTES: usize = 1 << 20;
+const LOAD_BYTES: Knob = Knob::new(1 << 20, 2 << 10);
 /// Time for which a row may be missing before that is logged, and between two such lines.
 const MISSING_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Returns whether a link takes a whole load. It may exceed the window: the inboxes of a load have had their turn for the link, and
 /// messages from the cache may have filled it since.
 pub(super) fn has_room_for_load(window: &Budget) -> bool {
-    window.used() <= WINDOW_BYTES + LOAD_BYTES
+    window.used() <= WINDOW_BYTES.get() + LOAD_BYTES.get()
 }
 
 /// The messages in the rows of a shard.
@@ -100,20 +100,20 @@ impl Unloaded {
         mut wanted: impl FnMut(SessionId, usize) -> Option<(S, Room)>,
     ) -> Load {
         let (mut load, mut bytes) = (Load::default(), 0);
-        while bytes < LOAD_BYTES
+        while bytes < LOAD_BYTES.get()
             && let Some((id, skipped)) = self.pop()
         {
             let Some((slots, mut room)) = wanted(id, bytes) else { continue };
             // The next ones may have expired too, and a client with a small window would need a load for each.
             if skipped > 0 {
-                room = Room { messages: room.messages + 2 * skipped, bytes: LOAD_BYTES };
+                room = Room { messages: room.messages + 2 * skipped, bytes: LOAD_BYTES.get() };
             }
             load.inboxes.push(id);
             for slot in slots.take(room.messages).filter(|slot| !slot.received) {
                 load.add(&slot, state);
                 bytes += slot.size as usize + ITEM_BYTES;
                 room.bytes = room.bytes.saturating_sub(slot.size as usize);
-                if bytes >= LOAD_BYTES || room.bytes == 0 {
+                if bytes >= LOAD_BYTES.get() || room.bytes == 0 {
                     break;
                 }
             }
@@ -158,7 +158,7 @@ pub(super) struct Loaded {
 impl Loaded {
     /// Returns whether a link takes no further message in this turn. A load that [`has_room_for_load`] has admitted fits.
     pub(super) fn is_beyond(&self, window: &Budget) -> bool {
-        window.used() > WINDOW_BYTES + if self.inboxes.is_empty() { 0 } else { 2 * LOAD_BYTES }
+        window.used() > WINDOW_BYTES.get() + if self.inboxes.is_empty() { 0 } else { 2 * LOAD_BYTES.get() }
     }
 
     /// Returns a message from this load or from the cache of the shard.

@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use covey_codec::QoS;
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Session, SessionId, ShardState, Slot};
-use covey_types::InboxSeq;
+use covey_types::{InboxSeq, Knob};
 
 /// Sessions that are noted besides twice those that exist.
-const SPARE: usize = 1000;
+const SPARE: Knob = Knob::new(1000, 0);
 
 /// Whether an earlier connection was sent a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl SentMessages {
 
     /// Forgets the sessions that have ended, once they are many.
     pub(super) fn forget_ended(&mut self, state: &ShardState) {
-        if self.ends.len() > 2 * state.session_count() + SPARE {
+        if self.ends.len() > 2 * state.session_count() + SPARE.get() {
             self.ends.retain(|id, _| state.session(*id).is_some());
             self.ends.shrink_if_sparse();
         }

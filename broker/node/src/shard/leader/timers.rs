@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use covey_core::shard::{Operation, Session, SessionId, ShardState};
+use covey_types::Knob;
 use tracing::warn;
 
 use super::batch::{Batch, Waiter};
@@ -21,7 +22,7 @@ const WILL_TIME_STEP: u64 = 2_000;
 /// The same while only sessions or messages can expire.
 const EXPIRY_TIME_STEP: u64 = 60_000;
 /// Most operations for due sessions that are queued or in flight. Claims and publishes wait behind them.
-const DUE_SLICE: usize = 1024;
+const DUE_SLICE: Knob = Knob::new(1024, 1);
 
 /// A pass over the sessions that have expired or whose will is due. It proposes a slice when the one before is applied.
 #[derive(Debug, Default)]
@@ -45,7 +46,7 @@ impl DueSessions {
     /// Returns the next slice of the pass. An empty one ends it.
     fn next_slice(&mut self, state: &ShardState, now: u64) -> Vec<Operation> {
         let due = self.waiting.by_ref().filter_map(|id| due_operation(state.session(id)?, now));
-        let slice: Vec<Operation> = due.take(DUE_SLICE).collect();
+        let slice: Vec<Operation> = due.take(DUE_SLICE.get()).collect();
         self.is_running = !slice.is_empty();
         slice
     }
@@ -225,17 +226,17 @@ mod tests {
 
     #[test]
     fn due_sessions_are_proposed_in_slices_and_a_tick_repeats_none_that_is_on_its_way() {
-        let (mut state, mut due) = (offline(DUE_SLICE + 1), DueSessions::default());
+        let (mut state, mut due) = (offline(DUE_SLICE.get() + 1), DueSessions::default());
         for now in [5000, 10_000] {
             let mut slice = due.begin(&state, now);
-            for length in [DUE_SLICE, 1] {
+            for length in [DUE_SLICE.get(), 1] {
                 assert_eq!(slice.len(), length, "{now}");
                 assert!(due.begin(&state, now).is_empty(), "{now}");
                 apply(&mut state, now, slice);
                 slice = due.next_slice(&state, now);
             }
             assert!(slice.is_empty(), "{now}");
-            assert_eq!(state.wills_after(0).count(), DUE_SLICE + 1, "{now}");
+            assert_eq!(state.wills_after(0).count(), DUE_SLICE.get() + 1, "{now}");
         }
         assert_eq!(state.sessions().count(), 0);
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use covey_core::shard::{Effect, Operation, Slot};
+use covey_types::Knob;
 use futures::FutureExt as _;
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ use crate::turn::TURN;
 /// Pause before a message is read again for which its link had no room. A fast link takes a full window in this time.
 const RESUME_DELAY: Duration = Duration::from_millis(5);
 /// Most frames that a turn takes besides its input.
-const FRAMES_PER_TURN: usize = 1024;
+const FRAMES_PER_TURN: Knob = Knob::new(1024, 1);
 
 /// The event that begins a turn of the leader.
 pub(super) enum Input {
@@ -50,7 +51,7 @@ impl Leader {
     /// Yields if few frames wait, so that the frames of other ready connections join the same entry. tokio runs a woken task
     /// next, so the first connection would get an entry of its own (docs/adr/0054-order-of-tasks.md).
     pub(super) async fn gather_frames(&self, input: &Input) {
-        if matches!(input, Input::Inbound(_)) && self.inbound.len() < MAX_OPERATIONS {
+        if matches!(input, Input::Inbound(_)) && self.inbound.len() < MAX_OPERATIONS.get() {
             tokio::task::yield_now().await;
         }
     }
@@ -63,7 +64,7 @@ impl Leader {
         }
         // The batch grows with the load. A QoS 0 message is matched here, and can match thousands of filters.
         let began = Instant::now();
-        for _ in 0..FRAMES_PER_TURN {
+        for _ in 0..FRAMES_PER_TURN.get() {
             let Ok(inbound) = self.inbound.try_recv() else { break };
             self.on_inbound(term, inbound);
             if began.elapsed() >= TURN {

@@ -16,7 +16,7 @@ use crate::connection::{Connection, FromNode, ToNode, text};
 use crate::history::{ConnectionId, Event, MessageId, SessionId, count, next_number, record};
 use crate::machine::Machine;
 use crate::scheduler::now;
-use crate::{full_queues, timers};
+use crate::{full_queues, knobs, timers};
 
 /// Sessions of a [`Role::Restarter`] have numbers above this one; other durable sessions have the number of their client.
 const RESTARTED: usize = 1000;
@@ -34,8 +34,8 @@ impl Client {
         let stays = matches!(self.role, Role::Loner | Role::TransientWatcher);
         let node = if stays { self.number % machines.len() } else { rand::random_range(0..machines.len()) };
         // Below the present format level a node keeps fewer promises about refusals, late retained writes and the users of shares.
-        let needs_level =
-            self.may_be_refused() || matches!(self.role, Role::Publisher | Role::Device | Role::Consumer(_));
+        let needs_level = self.may_be_refused()
+            || matches!(self.role, Role::Publisher | Role::Device | Role::Sensor | Role::Consumer(_));
         if needs_level && !machines[node].node().is_some_and(Node::is_format_level_current) {
             return;
         }
@@ -193,7 +193,9 @@ impl Client {
         record(Event::Closed { connection: connection.id });
         connection.send(ToNode::Disconnect);
         // The others repeat their messages. They have to at QoS 2: a node that repeats a reservation after the end is refused.
-        let messages = self.flights.iter().filter(|_| self.role == Role::Device).map(|flight| flight.id).collect();
+        // A publish that waits for room in a small window is dropped with its connection.
+        let is_owed = self.role == Role::Device && !knobs::are_small();
+        let messages = self.flights.iter().filter(|_| is_owed).map(|flight| flight.id).collect();
         self.parting = self.doubted.is_empty().then_some(Parting { connection, messages });
         self.forget_connection();
         if rand::random() {
@@ -266,6 +268,7 @@ impl Client {
         if self.ballast == Ballast::Requested {
             self.ballast = Ballast::Wanted;
         }
-        self.flights.drain(..).for_each(|flight| record(Event::GivenUp { message: flight.id }));
+        let unanswered = self.measurements.drain(..).chain(self.flights.drain(..).map(|flight| flight.id));
+        unanswered.for_each(|message| record(Event::GivenUp { message }));
     }
 }

@@ -113,6 +113,8 @@ pub(crate) struct Client {
     pub(crate) taken: usize,
     /// Oldest first.
     flights: Vec<Flight>,
+    /// Retained messages of a [`Role::Sensor`] that it has sent before its last publish at QoS 1.
+    measurements: Vec<MessageId>,
     filters: BTreeSet<String>,
     /// Filter that is being added to `filters` or removed from them.
     request: Option<String>,
@@ -151,6 +153,7 @@ impl Client {
             heard: now(),
             taken: 0,
             flights: Vec::new(),
+            measurements: Vec::new(),
             filters: BTreeSet::new(),
             request: None,
             subscribed: None,

@@ -20,7 +20,8 @@ impl Client {
             FromNode::Goodbye => unreachable!("it has sent no DISCONNECT on this connection"),
             FromNode::Taken(packet) => {
                 let place = self.flights.iter().position(|flight| flight.packet == packet).unwrap();
-                count(if self.role == Role::Loner { "unheard publishes" } else { OPERATIONS });
+                count(if matches!(self.role, Role::Loner | Role::Sensor) { "unheard publishes" } else { OPERATIONS });
+                self.measurements.drain(..).for_each(|message| record(Event::Acknowledged { message }));
                 record(Event::Acknowledged { message: self.flights[place].id });
                 if self.qos == QoS::ExactlyOnce {
                     self.flights[place].has_pubrec = true;
@@ -77,7 +78,7 @@ impl Client {
 
     fn on_publish(&mut self, received: Received) {
         // Other subscribers get such a copy too, if it was sent before the route of their shard rose from QoS 0.
-        if received.qos == QoS::AtMostOnce && received.topic.ends_with("/0") {
+        if received.qos == QoS::AtMostOnce && (received.retain || received.topic.ends_with("/0")) {
             // A retained copy has a place in the window until the connection has written it.
             if received.packet != 0 {
                 self.send(ToNode::Done(received.packet));

@@ -10,7 +10,7 @@ pub(crate) enum Role {
     Subscriber,
     /// The same with a transient session.
     Visitor,
-    /// Subscribes at QoS 0 to the retained topics of publishers, and leaves them again.
+    /// Subscribes at QoS 0 to the retained topics of publishers and of the [`Role::Sensor`], and leaves them again.
     Display,
     /// The same with a transient session.
     TransientDisplay,
@@ -24,6 +24,8 @@ pub(crate) enum Role {
     TransientWatcher,
     /// Has a retained will, replaces it after each CONNACK, and then reads the topic. Each connection has a new session.
     Device,
+    /// Publishes bursts of retained messages at QoS 0. A publish at QoS 1 follows each burst, and its PUBACK shows that they are stored.
+    Sensor,
     /// Stays with one node and publishes what matches nothing, so that only the lease holds its acknowledgements back.
     /// It also publishes at QoS 0.
     Loner,
@@ -59,6 +61,7 @@ impl Role {
                 | Self::TransientWorker
                 | Self::TransientWatcher
                 | Self::Device
+                | Self::Sensor
                 | Self::Sleeper
                 | Self::Leaver
                 | Self::Reader

@@ -11,8 +11,12 @@ use crate::connection::{ToNode, text};
 use crate::history::{Event, MessageId, next_number, record};
 use crate::timers;
 
-/// Filter of the QoS 0 messages of [`Role::Loner`]. Each connection has its own topic, since no order holds between connections.
+/// Filter of the QoS 0 messages of [`Role::Loner`] and [`Role::Sensor`]. Each connection has its own topic, since no order holds between connections.
 const READINGS: &str = "readings/+";
+/// Topic of the [`Role::Sensor`] on all its connections.
+const MEASUREMENTS: &str = "sensor/0";
+/// Topic that no session subscribes to.
+const UNHEARD: &str = "unheard";
 /// Topic to which the [`Role::Restarter`] publishes.
 const NOTES: &str = "notes";
 /// First filter of each session of the [`Role::Restarter`]. It stays, so a CONNACK without filters tells of a new session.
@@ -56,7 +60,8 @@ impl Client {
             Role::Publisher if pace.once_in(50) => self.publish_burst(),
             Role::Subscriber | Role::Visitor if may_request && pace.once_in(60) => self.toggle(any_topic()),
             Role::Display | Role::TransientDisplay if may_request && pace.once_in(60) => {
-                self.toggle(format!("{}/0", rand::random_range(0..PUBLISHERS)));
+                let of_publisher = format!("{}/0", rand::random_range(0..PUBLISHERS));
+                self.toggle(if rand::random_ratio(1, 3) { MEASUREMENTS.into() } else { of_publisher });
             }
             Role::Worker if may_request && pace.once_in(200) => self.toggle(SHARES[1].into()),
             Role::Worker if may_request => self.subscribe(SHARES[0]),
@@ -65,8 +70,9 @@ impl Client {
             }
             Role::Device if self.is_idle() && self.filters.is_empty() => self.toggle(PRESENCE.into()),
             Role::Device if self.is_idle() && pace.once_in(50) => self.leave_by_chance(),
-            Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish("unheard".into(), false),
-            Role::Loner if pace.once_in(50) => self.publish_reading(),
+            Role::Loner if self.flights.is_empty() && pace.once_in(25) => self.publish(UNHEARD.into(), false),
+            Role::Loner if pace.once_in(50) => self.publish_reading(false),
+            Role::Sensor if self.flights.is_empty() && pace.once_in(50) => self.publish_measurements(),
             Role::Restarter if may_request && self.filters.is_empty() => self.toggle(FIRST_FILTER.into()),
             Role::Restarter | Role::Hoarder if may_request && self.ballast == Ballast::Wanted => {
                 self.ballast = Ballast::Requested;
@@ -134,9 +140,23 @@ impl Client {
         }
     }
 
-    fn publish_reading(&self) {
+    /// Publishes retained messages at QoS 0. Consecutive ones of a topic share a write (docs/adr/0059-superseded-writes.md).
+    fn publish_measurements(&mut self) {
+        for _ in 0..rand::random_range(1..=self.burst) {
+            if rand::random_ratio(1, 4) {
+                (0..rand::random_range(1..=3)).for_each(|_| self.publish_reading(true));
+            }
+            let id = next_number();
+            record(Event::Published { message: id, topic: MEASUREMENTS.into(), retain: true });
+            self.send(ToNode::Publish(0, message(id, MEASUREMENTS, QoS::AtMostOnce, true).into()));
+            self.measurements.push(id);
+        }
+        self.publish(UNHEARD.into(), false);
+    }
+
+    fn publish_reading(&self, retain: bool) {
         let topic = format!("readings/{}", self.connection.as_ref().unwrap().id);
-        self.send(ToNode::Publish(0, message(next_number(), &topic, QoS::AtMostOnce, false).into()));
+        self.send(ToNode::Publish(0, message(next_number(), &topic, QoS::AtMostOnce, retain).into()));
     }
 
     /// Subscribes to a filter, or unsubscribes if it has it.

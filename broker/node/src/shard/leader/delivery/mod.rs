@@ -8,7 +8,7 @@ use bytes::Bytes;
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::{ENTRY_WORK, Session, SessionId, ShardState};
 use covey_mqtt::budget::Budget;
-use covey_types::{InboxSeq, OwnerEpoch};
+use covey_types::{InboxSeq, Knob, OwnerEpoch};
 
 use super::bodies::{Wait, item};
 use super::flow::{Pool, Unacknowledged};
@@ -22,10 +22,10 @@ use crate::window::window;
 /// Most unacknowledged deliveries of one session.
 pub(super) const MAX_WINDOW: u16 = 128;
 /// Bytes of unacknowledged deliveries of one session from which on nothing more is sent.
-const MAX_UNACKNOWLEDGED_BYTES: usize = 1 << 20;
+const MAX_UNACKNOWLEDGED_BYTES: Knob = Knob::new(1 << 20, 256);
 /// Budget for expired messages between two calls of [`Deliveries::resume`] or [`Deliveries::on_loaded`]. A message costs 1, and 1 more per 4 KiB. They take no
 /// room in a window, so without it a client that returns would have its whole inbox read in one turn, under the lock of the state.
-const EXPIRED_BUDGET: u64 = 1024;
+const EXPIRED_BUDGET: Knob<u64> = Knob::new(1024, 2);
 
 /// A session whose holder receives deliveries over a link.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Outgoing {
     /// Returns whether the window has room for a delivery of this message.
     fn has_room(&self, sequence: InboxSeq, session: &Session) -> bool {
         // Packet ids repeat after `PACKET_IDS` sequence numbers. A new leader would send the head again under its id.
-        self.unacknowledged.has_room(self.window) && sequence.since(session.inbox.head()) < PACKET_IDS
+        self.unacknowledged.has_room(self.window) && sequence.since(session.inbox.head()) < PACKET_IDS.get()
     }
 
     /// Notes that it waits for another attempt. Returns `false` if it did so before.
@@ -159,7 +159,10 @@ impl Deliveries {
                     link,
                     client: held.client,
                     owner: held.owner,
-                    window: Room { messages: held.window.clamp(1, MAX_WINDOW).into(), bytes: MAX_UNACKNOWLEDGED_BYTES },
+                    window: Room {
+                        messages: held.window.clamp(1, MAX_WINDOW).into(),
+                        bytes: MAX_UNACKNOWLEDGED_BYTES.get(),
+                    },
                     next: session.inbox.head(),
                     unacknowledged: Unacknowledged::new(pool.clone()),
                     inherited: 0,
@@ -343,7 +346,7 @@ impl Deliveries {
                 Ok(None) => {
                     expired.push(sequence);
                     self.expired_cost += 1 + u64::from(slot.size) / 4096;
-                    wait = (self.expired_cost >= EXPIRED_BUDGET).then_some(Wait::Retry);
+                    wait = (self.expired_cost >= EXPIRED_BUDGET.get()).then_some(Wait::Retry);
                 }
                 Err(reason) => {
                     wait = Some(reason);

@@ -170,12 +170,12 @@ fn what_was_sent_is_sent_again_also_if_it_has_expired_4_4_0_1() {
 #[test]
 fn a_long_run_of_expired_messages_is_skipped_over_several_turns() {
     let mut world = World::new(1);
-    let first = world.publish(1 + EXPIRED_BUDGET + 10, Some(10));
+    let first = world.publish(1 + EXPIRED_BUDGET.get() + 10, Some(10));
     assert_eq!(world.publish(1, None), []);
     world.deliveries.advance(11_000);
     assert_eq!(world.acknowledge(&first), []);
-    assert_eq!(world.deliveries.take_expired(), EXPIRED_BUDGET);
-    assert_eq!(flags(&items(world.deliveries.resume(&world.state))), [(EXPIRED_BUDGET + 11, false)]);
+    assert_eq!(world.deliveries.take_expired(), EXPIRED_BUDGET.get());
+    assert_eq!(flags(&items(world.deliveries.resume(&world.state))), [(EXPIRED_BUDGET.get() + 11, false)]);
     assert_eq!(world.deliveries.take_expired(), 10);
     assert!(!world.deliveries.has_postponed());
 }
@@ -197,27 +197,27 @@ fn a_packet_id_of_a_durable_session_is_not_used_again_before_it_is_acknowledged_
     let mut world = World::new(100);
     let kept = world.publish(1, None);
     let mut last = 0;
-    while last + 1 < PACKET_IDS {
+    while last + 1 < PACKET_IDS.get() {
         let sent = world.publish(99, None);
         last = sent.last().unwrap().sequence.get();
         assert_eq!(world.acknowledge(&sent), []);
     }
-    assert_eq!(last + 1, PACKET_IDS, "the next one has the packet id of the first");
+    assert_eq!(last + 1, PACKET_IDS.get(), "the next one has the packet id of the first");
     assert_eq!(world.publish(1, None), []);
     assert_eq!(world.acknowledge(&kept), [], "a new leader would still send the first");
-    assert_eq!(flags(&world.commit())[0], (PACKET_IDS, false));
+    assert_eq!(flags(&world.commit())[0], (PACKET_IDS.get(), false));
 }
 
 #[test]
 fn deliveries_go_on_behind_more_expired_messages_than_there_are_packet_ids() {
     let mut world = World::new(1);
     world.deliveries.advance(11_000);
-    assert_eq!(world.publish(PACKET_IDS, Some(10)), []);
+    assert_eq!(world.publish(PACKET_IDS.get(), Some(10)), []);
     assert_eq!(world.publish(1, None), []);
     while world.deliveries.has_postponed() {
         assert_eq!(items(world.deliveries.resume(&world.state)), []);
     }
-    assert_eq!(flags(&world.commit()), [(PACKET_IDS, false)]);
+    assert_eq!(flags(&world.commit()), [(PACKET_IDS.get(), false)]);
 }
 
 #[test]

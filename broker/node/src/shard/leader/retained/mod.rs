@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Operation, Outcome, Publication, Session, SessionId, ShardState};
-use covey_types::{InboxSeq, OwnerEpoch};
+use covey_types::{InboxSeq, Knob, OwnerEpoch};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -41,7 +41,7 @@ const MAX_WOKEN: usize = 16;
 /// row that it writes with each.
 const MAX_LIVE_COPIES: usize = 1000;
 /// Most readings of a session. Each takes about a kilobyte and two copies of its filter, which is much more than its subscription is charged.
-const MAX_BEGUN: usize = 128;
+const MAX_BEGUN: Knob = Knob::new(128, 1);
 /// Bytes that a proposed message takes besides those that it is charged in an inbox. The index of the queues takes as many for it.
 const MESSAGE_BYTES: usize = 128;
 
@@ -181,7 +181,7 @@ impl Reader {
 
     /// Begins the next queued reading if there is room for it. Returns its filter, its token, and whether a SUBSCRIBE has asked for it.
     fn begin(&mut self) -> Option<(Arc<str>, CancellationToken, bool)> {
-        if Arc::strong_count(&self.begun) > MAX_BEGUN {
+        if Arc::strong_count(&self.begun) > MAX_BEGUN.get() {
             return None;
         }
         let (_, filter) = self.queued.pop_first()?;

@@ -9,7 +9,7 @@ use super::*;
 #[test]
 fn readings_begin_in_order_as_others_end_and_only_after_their_last_subscribe_is_confirmed() {
     let (mut readings, owner) = (Readings::default(), OwnerEpoch::FIRST);
-    let filters: Vec<Arc<str>> = (0..MAX_BEGUN + 3).map(|number| number.to_string().into()).collect();
+    let filters: Vec<Arc<str>> = (0..MAX_BEGUN.get() + 3).map(|number| number.to_string().into()).collect();
     let begin = |readings: &mut Readings, confirmed: &[Arc<str>]| {
         let reader = readings.reader("c", owner).unwrap();
         for filter in confirmed {
@@ -17,7 +17,7 @@ fn readings_begin_in_order_as_others_end_and_only_after_their_last_subscribe_is_
         }
         std::iter::from_fn(|| reader.begin()).map(|(filter, ..)| filter).collect::<Vec<_>>()
     };
-    let (first, rest) = filters.split_at(MAX_BEGUN);
+    let (first, rest) = filters.split_at(MAX_BEGUN.get());
     assert_eq!(begin(&mut readings, &filters), first);
     for call in 1..1000 {
         readings.ask("c", owner, &rest[0], call);

@@ -15,7 +15,7 @@ use covey_core::capacity::Shrink as _;
 use covey_core::meta::Command;
 use covey_core::shard::{Outcome, ShardState};
 use covey_core::subscriptions::route_bytes;
-use covey_types::{OwnerEpoch, ShardId};
+use covey_types::{Knob, OwnerEpoch, ShardId};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
@@ -49,10 +49,10 @@ impl Waiting {
 }
 
 /// Charged bytes of routes from which a change is full: about 500 short filters. While a node applies a change, it routes no publish.
-const MAX_CHANGE_BYTES: u64 = 512 << 10;
+const MAX_CHANGE_BYTES: Knob<u64> = Knob::new(512 << 10, 1);
 /// Filters from which no further SUBSCRIBE is answered in one step. Each may begin a search for retained messages, and all clients of a
 /// dead node get their confirmation at once.
-const READY_FILTERS: usize = 1024;
+const READY_FILTERS: Knob = Knob::new(1024, 1);
 
 /// A completed step of publishing.
 pub(super) enum Step {
@@ -248,7 +248,7 @@ impl Routes {
     /// Takes the next routes that differ from meta, as many as fit into one entry.
     fn take_changes(&mut self, state: &ShardState) -> Changes {
         let (mut changes, mut bytes) = (Changes::new(), 0);
-        while bytes < MAX_CHANGE_BYTES {
+        while bytes < MAX_CHANGE_BYTES.get() {
             if self.round.is_empty() {
                 std::mem::swap(&mut self.round, &mut self.dirty);
             }
@@ -296,7 +296,7 @@ impl Routes {
             is_ready
         };
         let (mut found, mut ready, mut filters) = (self.waiting.extract_if(.., is_ready), Vec::new(), 0);
-        while filters < READY_FILTERS
+        while filters < READY_FILTERS.get()
             && let Some(waiting) = found.next()
         {
             filters += waiting.filters.len().max(1);
@@ -304,7 +304,7 @@ impl Routes {
         }
         drop(found);
         self.waiting.shrink_if_sparse();
-        self.may_be_ready = filters >= READY_FILTERS;
+        self.may_be_ready = filters >= READY_FILTERS.get();
         ready
     }
 

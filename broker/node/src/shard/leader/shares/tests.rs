@@ -337,7 +337,7 @@ fn a_load_has_the_next_messages_for_the_members_whose_links_have_room() {
     assert!(world.shares.has_unloaded() && !world.shares.has_postponed());
 
     let windows = [window(), window()];
-    let _on_link = windows[0].charge(2 * WINDOW_BYTES);
+    let _on_link = windows[0].charge(2 * WINDOW_BYTES.get());
     let load = world.shares.select(&world.state, |link| windows.get(usize::try_from(link).unwrap() - 1));
     let loaded = load.read(|id| world.rows.get(&*ShardState::body_key(id)).map(|row| Body::decode(row).unwrap()));
     let slots = world.state.share(world.id()).unwrap().inbox.from(InboxSeq::FIRST);
