@@ -86,6 +86,8 @@ pub(super) struct GroupParts {
     pub(super) config: Arc<openraft::Config>,
     /// Limits the bytes per second of sent snapshots.
     pub(super) rate: Arc<Rate>,
+    /// See [`Tuning::snapshot_timeout`](crate::Tuning::snapshot_timeout).
+    pub(super) snapshot_timeout: Duration,
     /// Tasks of the runtime.
     pub(super) tracker: TaskTracker,
     /// Watches them.
@@ -170,7 +172,8 @@ impl Group {
         let machine = driver.machine();
         let backlog = Arc::new(Backlog::new(log.progress(), progress.applied.subscribe(), parts.context.stop.clone()));
         let (context, rate, marks) = (Arc::clone(&parts.context), Arc::clone(&parts.rate), Arc::default());
-        let factory = Factory { context, group: id, rate, marks: Arc::clone(&marks), serves_reads };
+        let snapshot_timeout = parts.snapshot_timeout;
+        let factory = Factory { context, group: id, rate, snapshot_timeout, marks: Arc::clone(&marks), serves_reads };
         // Before this returns, openraft applies the log again: from the position of the state store up to the last
         // entry that was known to be committed.
         let raft = Raft::new(parts.context.node, Arc::clone(&parts.config), factory, log, driver);

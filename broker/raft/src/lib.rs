@@ -162,6 +162,7 @@ impl RaftGroups {
                 context: Arc::clone(&shared),
                 config: group::config(&timing)?,
                 rate: Arc::new(Rate::new(tuning.snapshot_rate)),
+                snapshot_timeout: tuning.snapshot_timeout,
                 tracker: tracker.clone(),
                 supervisor: supervisor.clone(),
             };

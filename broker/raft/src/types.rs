@@ -339,6 +339,8 @@ pub struct Tuning {
     pub check_every: Duration,
     /// Most bytes per second of all snapshots that this node sends; `None` for no limit.
     pub snapshot_rate: Option<u64>,
+    /// The transfer of a snapshot is aborted if its receiver takes no frame for this long.
+    pub snapshot_timeout: Duration,
     /// Time for which leaders stay where they are before the node spreads them. The default is the window of the alert
     /// `MqttRaftLeaderFlapping`, so that this change does not add to those of a rollout.
     pub balance_after: Duration,
@@ -352,6 +354,7 @@ impl Default for Tuning {
             max_log_behind: 256 << 20,
             check_every: Duration::from_secs(1),
             snapshot_rate: Some(64 << 20),
+            snapshot_timeout: Duration::from_mins(5),
             balance_after: Duration::from_mins(15),
         }
     }

@@ -17,10 +17,10 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
-use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use super::super::driver::{Snapshot, blocking};
@@ -40,9 +40,6 @@ use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 const BACKOFF: Duration = Duration::from_millis(50);
 /// A stream of entries is closed if its oldest request is unanswered for this long, plus the time for its bytes.
 const APPEND_LIMIT: Duration = Duration::from_secs(5);
-/// A snapshot transfer is aborted if the receiver takes no frame for this long, or does not answer for this long after
-/// the last one.
-const SNAPSHOT_LIMIT: Duration = Duration::from_mins(5);
 
 /// Creates the clients of one group.
 #[derive(Clone)]
@@ -53,6 +50,8 @@ pub(in super::super) struct Factory {
     pub(in super::super) group: GroupId,
     /// Limits the bytes per second of sent snapshots.
     pub(in super::super) rate: Arc<Rate>,
+    /// See [`Tuning::snapshot_timeout`](crate::Tuning::snapshot_timeout).
+    pub(in super::super) snapshot_timeout: Duration,
     /// Shared with the upkeep of the log.
     pub(in super::super) marks: Arc<Marks>,
     /// Whether followers are told of each commit at once.
@@ -230,22 +229,29 @@ impl Client {
         let group = u32::from(self.factory.group.get());
         let (from, to) = (self.factory.context.node.get(), self.target.get());
         let first = proto::SnapshotChunk { group, from, header: body(&(vote, snapshot.meta))?, data: Bytes::new(), to };
-        let progress = Arc::new(Mutex::new(Instant::now()));
-        let noted = Arc::clone(&progress);
+        let (taken, mut progress) = watch::channel(());
         let rest = self.factory.frames(snapshot.snapshot).map(move |data| {
-            *noted.lock() = Instant::now();
+            taken.send_replace(());
             proto::SnapshotChunk { group, from, header: Bytes::new(), data, to }
         });
-        let chunks = futures::stream::iter([first]).chain(rest).boxed();
-        let mut call = std::pin::pin!(peer.snapshot(chunks));
-        let answer = loop {
-            match timeout(SNAPSHOT_LIMIT / 4, &mut call).await {
-                Ok(answer) => break answer,
-                Err(_) if progress.lock().elapsed() >= SNAPSHOT_LIMIT => {
-                    return Err(self.timed_out(RPCTypes::InstallSnapshot, SNAPSHOT_LIMIT).into());
+        // `flatten` drops the frames, and `taken` with them, as soon as they end.
+        let chunks = futures::stream::iter([first]).chain(futures::stream::iter([rest]).flatten()).boxed();
+        let limit = self.factory.snapshot_timeout;
+        let stalled = async {
+            loop {
+                match timeout(limit, progress.changed()).await {
+                    Ok(Ok(())) => {}
+                    // The receiver answers when it has loaded the state, which takes longer the more there is. The next snapshot
+                    // would take as long. The connection ends if the receiver dies or its disk hangs.
+                    Ok(Err(_)) => return std::future::pending().await,
+                    Err(_) => return self.timed_out(RPCTypes::InstallSnapshot, limit),
                 }
-                Err(_) => (),
             }
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = peer.snapshot(chunks) => answer,
+            overdue = stalled => return Err(overdue.into()),
         };
         read_reply(&answer.map_err(|status| failed(&status))?)
     }

@@ -301,10 +301,11 @@ async fn a_replica_catches_up_although_the_log_moves_on_while_its_snapshot_is_se
     cluster.assert_no_fatal();
 }
 
-/// The replica loads the snapshot for longer than a leader waits for progress, and the log moves on meanwhile.
+/// The replica loads the snapshot for longer than a leader waits for progress or for a frame to be taken, and the log moves on meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_replica_catches_up_although_the_log_moves_on_while_it_loads_its_snapshot() {
-    let mut cluster = TestCluster::new(Tuning { max_log_behind: 128 << 10, ..tiny() });
+    let load = 100 * tiny().check_every;
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 128 << 10, snapshot_timeout: load / 2, ..tiny() });
     cluster.segment_bytes = 32 << 10;
     cluster.form().await;
     cluster.stop(3).await;
@@ -314,7 +315,6 @@ async fn a_replica_catches_up_although_the_log_moves_on_while_it_loads_its_snaps
     eventually("the log was not purged", || [1, 2].iter().all(|id| cluster.cluster(*id).status(OTHER).purged > 5))
         .await;
     let (net, sent) = (Arc::clone(&cluster.net), cluster.net.snapshots_sent.load(Ordering::Relaxed));
-    let load = 100 * tiny().check_every;
     cluster.on_last_load = Some(Arc::new(move || {
         if net.snapshots_sent.load(Ordering::Relaxed) > sent {
             std::thread::sleep(load);
