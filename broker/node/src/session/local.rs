@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use covey_codec::{MqttStr, ProtocolVersion, QoS};
-use covey_core::topic::SplitName;
 use covey_mqtt::budget::{Backlog, Room};
 use covey_mqtt::events;
 use covey_mqtt::session::{Close, Delivery, Event};
@@ -17,7 +16,7 @@ use super::inflight::{Full, Inflight};
 use super::payloads::Payloads;
 use super::shares::Shares;
 use crate::publish::message;
-use crate::transient::TransientSession;
+use crate::transient::{LiveCopy, TransientSession};
 
 /// Most QoS 0 messages that wait for a connection. Further ones are dropped and counted.
 const MAX_QOS0_QUEUED: usize = 1000;
@@ -94,9 +93,9 @@ impl LocalSession {
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    pub(super) fn note_live_copy(&self, name: &SplitName<'_>, index: u64) {
+    pub(super) fn note_live_copy(&self, copy: &LiveCopy<'_>) {
         if let SessionState::Transient(session) = &mut *self.state.lock() {
-            session.note_live_copy(name, index);
+            session.note_live_copy(copy);
         }
     }
 

@@ -21,7 +21,7 @@ use super::seen::Seen;
 use crate::Observer;
 use crate::publish::{RetainedMessages, message};
 use crate::shard::{Acknowledgement, DeliverySink, Flush, FromShard, SharedDelivery};
-use crate::transient::Filters;
+use crate::transient::{Filters, LiveCopy};
 
 /// Number of locks over which the exactly-once keys are spread, so that threads seldom wait for each other.
 const KEY_LOCKS: usize = 32;
@@ -58,10 +58,8 @@ struct Sessions {
 /// The retained message of which a message is the live copy.
 #[derive(Clone, Copy)]
 struct Retained<'a> {
-    /// Its topic.
-    name: &'a SplitName<'a>,
-    /// Its retained index.
-    index: u64,
+    /// Its topic and its retained index.
+    copy: &'a LiveCopy<'a>,
     /// The encoded message.
     body: &'a [u8],
 }
@@ -207,8 +205,8 @@ impl Registry {
 
     /// Delivers a message with this topic name to the matching transient sessions and returns their number.
     pub(crate) fn deliver(&self, name: &Name<&str>, message: &Publication) -> u32 {
-        let split = SplitName::new(name);
-        let retained = message.retained_index.map(|index| Retained { name: &split, index, body: &message.body });
+        let copy = message.retained_index.map(|index| LiveCopy::new(SplitName::new(name), index));
+        let retained = copy.as_ref().map(|copy| Retained { copy, body: &message.body });
         let decode = || message::decode(&message.body, message.qos, message.retain, message.expiry);
         self.fan_out(name, message.publisher.as_deref(), message.once.as_ref(), retained, decode)
     }
@@ -249,7 +247,7 @@ impl Registry {
             let Some(session) = self.sessions.lock().connections.get(&connection).cloned() else { continue };
             matched += 1;
             if let Some(retained) = retained {
-                session.note_live_copy(retained.name, retained.index);
+                session.note_live_copy(retained.copy);
             }
             if let Some(variants) = &mut variants {
                 let delivery = Box::new(Delivery::new(variants.for_match(&found), found.identifiers));
@@ -278,10 +276,12 @@ impl Registry {
         if delivery.message.qos > QoS::AtMostOnce {
             return session.queue(delivery);
         }
-        let Some(Retained { name, index, body }) = retained else { return self.send_qos0(session, delivery) };
+        let Some(Retained { copy, body }) = retained else { return self.send_qos0(session, delivery) };
         // Locked until it is sent: a newer retained message is either noted before, or sent behind it.
         if let SessionState::Transient(transient) = &*session.state.lock() {
-            if transient.has_retained_after(index) && self.retained.is_replaced(name.as_str(), index, body) {
+            if transient.has_retained_after(copy.index)
+                && self.retained.is_replaced(copy.name.as_str(), copy.index, body)
+            {
                 self.observer.dropped_outdated();
             } else {
                 self.send_qos0(session, delivery);

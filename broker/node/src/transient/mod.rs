@@ -24,7 +24,7 @@ pub(super) use handoff::{Barrier, BarrierRounds, Handoff};
 pub(super) use incoming::Incoming;
 pub(super) use outgoing::{Outgoing, PeerDialer, PeerReceipt, Stream};
 pub(super) use peers::Peers;
-pub(super) use session::{Admission, Request, TransientSession};
+pub(super) use session::{Admission, LiveCopy, Request, TransientSession};
 pub(super) use wire::is_qos0;
 #[cfg(test)]
 pub(super) use wire::{FromTransient, Numbered, ToTransient};

@@ -283,6 +283,26 @@ async fn the_topics_of_retained_messages_that_wait_for_a_transient_client_are_ch
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_topic_is_not_copied_for_each_session_that_awaits_retained_messages() {
+    let cluster = TestCluster::formed(1).await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    let retain =
+        async |topic: &str| publisher.session.publish(Message { retain: true, ..message(topic, "x") }, None).await;
+    for topic in ["a", "b"] {
+        retain(topic).await;
+    }
+    let mut subscribers = Vec::new();
+    for number in 0..100 {
+        let request = ConnectRequest { receive_maximum: 1, ..request(&format!("slow-{number}"), 0) };
+        let subscriber = cluster.sessions(0).connect(request).await.unwrap();
+        subscriber.session.subscribe(vec![filter("#")]).await;
+        subscribers.push(subscriber);
+    }
+    assert_eq!(retain(&"c".repeat(60_000)).await, Published::Accepted);
+    assert!(cluster.node(0).buffered_bytes() < 1 << 20, "{}", cluster.node(0).buffered_bytes());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_durable_session_is_refused_above_the_quota_of_its_user_and_on_a_nearly_full_volume() {
     let mut cluster = TestCluster::configured(1, |config| config.sessions.max_per_user = 16).await;
     cluster.form().await;

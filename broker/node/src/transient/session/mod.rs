@@ -1,30 +1,28 @@
 //! A transient session on the node of its connection: queue, subscriptions, and QoS 2 publishes of the client. It ends
 //! with the connection. Methods do not send; they return the events for the connection.
 
+mod live_copies;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use covey_codec::{MqttStr, PacketId};
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Options;
-use covey_core::topic::{Filter, SplitName};
+use covey_core::topic::Filter;
 use covey_mqtt::budget::Records;
 use covey_mqtt::session::{Event, Subscription};
 use covey_types::ConnectionId;
 
+use self::live_copies::LiveCopies;
+pub(crate) use self::live_copies::LiveCopy;
 use super::filters::Filters;
 use super::queue::Queue;
 
-/// Topics of live copies that are remembered while subscriptions await retained messages. They matter until this node has
-/// applied the writes, after which it does not read the messages that they replace.
-const LIVE_COPIES: usize = 1000;
-/// Most bytes of those topics.
-const LIVE_COPY_BYTES: usize = 1 << 20;
 /// Most filters with which a live copy is compared. A session in which more await retained messages notes every copy.
 const COMPARED_FILTERS: usize = 8;
 /// Requests for retained messages above which a repeated SUBSCRIBE joins the one before it.
 const MAX_REQUESTS: usize = 1000;
-/// Bytes of memory that a request or a live copy takes, besides its text.
+/// Bytes of memory that a repeated request or a live copy takes.
 const RECORD_BYTES: usize = 192;
 
 /// State of a transient session.
@@ -96,42 +94,6 @@ pub(crate) enum Admission {
     Unwanted,
 }
 
-/// The newest live copies of retained messages.
-#[derive(Debug, Default)]
-struct LiveCopies {
-    /// By topic: the highest retained index, and the number of the last request before that copy.
-    topics: BTreeMap<Arc<str>, (u64, u64)>,
-    /// The same topics, the one with the oldest copy first.
-    by_age: BTreeSet<(u64, Arc<str>)>,
-    /// Bytes of the topics.
-    bytes: usize,
-}
-
-impl LiveCopies {
-    fn note(&mut self, topic: &str, index: u64, last_request: u64) {
-        let (topic, known) = self.topics.remove_entry(topic).unwrap_or_else(|| {
-            self.bytes += topic.len();
-            (topic.into(), (0, 0))
-        });
-        let newest = known.max((index, last_request));
-        self.by_age.remove(&(known.0, topic.clone()));
-        self.by_age.insert((newest.0, topic.clone()));
-        self.topics.insert(topic, newest);
-        while (self.topics.len() > LIVE_COPIES || self.bytes > LIVE_COPY_BYTES)
-            && let Some((_, oldest)) = self.by_age.pop_first()
-        {
-            self.bytes -= oldest.len();
-            self.topics.remove(&oldest);
-        }
-    }
-
-    /// Returns whether a live copy of the topic was delivered since the request that is as new as the message.
-    fn replaces(&self, request: &Request, found: &Publication) -> bool {
-        let known = self.topics.get(&*found.topic);
-        known.is_some_and(|(index, before)| Some(*index) >= found.retained_index && *before >= request.number)
-    }
-}
-
 impl TransientSession {
     /// Returns a session without subscriptions, for a client with this Receive Maximum.
     pub(crate) fn new(connection: ConnectionId, receive_maximum: u16, records: Records) -> Self {
@@ -152,8 +114,8 @@ impl TransientSession {
 
     fn charge_records(&mut self) {
         let repeated = self.requests.len().saturating_sub(self.awaiting.len());
-        let live = self.live.as_ref().map_or(0, |live| live.bytes + RECORD_BYTES * live.topics.len());
-        self.records.set(live + RECORD_BYTES * repeated);
+        let live = self.live.as_ref().map_or(0, |live| live.len());
+        self.records.set(RECORD_BYTES * (live + repeated));
     }
 
     /// Reserves the packet id of a QoS 2 publish. Returns `false` if it was reserved and not released.
@@ -257,7 +219,9 @@ impl TransientSession {
         let awaiting = self.awaiting.get(&request.wanted.filter);
         match awaiting.filter(|awaiting| awaiting.requests.contains(&request.number)) {
             None => Admission::Unwanted,
-            Some(_) if self.live.as_ref().is_some_and(|live| live.replaces(request, found)) => Admission::Outdated,
+            Some(_) if self.live.as_ref().is_some_and(|live| live.replaces(request.number, found)) => {
+                Admission::Outdated
+            }
             Some(_) if self.queue.has_room() => Admission::Send,
             Some(_) => Admission::Wait,
         }
@@ -300,10 +264,10 @@ impl TransientSession {
     }
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    pub(crate) fn note_live_copy(&mut self, name: &SplitName<'_>, index: u64) {
+    pub(crate) fn note_live_copy(&mut self, copy: &LiveCopy<'_>) {
         let mut filters = self.awaiting.keys();
-        if filters.len() > COMPARED_FILTERS || filters.any(|filter| name.is_matched_by(filter.as_bytes())) {
-            self.live.get_or_insert_default().note(name.as_str(), index, self.last_request);
+        if filters.len() > COMPARED_FILTERS || filters.any(|filter| copy.name.is_matched_by(filter.as_bytes())) {
+            self.live.get_or_insert_default().note(copy, self.last_request);
             self.charge_records();
         }
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use covey_codec::QoS;
 use covey_codec::packet::PublishProperties;
+use covey_core::topic::SplitName;
 use covey_mqtt::budget::{Backlog, Budget};
 use covey_mqtt::session::{Delivery, Message};
 
@@ -48,14 +49,18 @@ fn retained(topic: &str, index: u64) -> Publication {
     }
 }
 
+fn note(session: &mut TransientSession, topic: &str, index: u64) {
+    session.note_live_copy(&LiveCopy::new(SplitName::new(&topic.parse().unwrap()), index));
+}
+
 #[test]
 fn an_older_retained_copy_never_follows_a_newer_live_one() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "a/+");
     // Live copies of two publishers arrive in another order than the retained group stored them.
-    session.note_live_copy(&SplitName::new(&"a/b".parse().unwrap()), 9);
-    session.note_live_copy(&SplitName::new(&"a/b".parse().unwrap()), 7);
-    session.note_live_copy(&SplitName::new(&"b".parse().unwrap()), 9);
+    note(&mut session, "a/b", 9);
+    note(&mut session, "a/b", 7);
+    note(&mut session, "b", 9);
     let admit = |topic, index| session.admit_retained(&request, &retained(topic, index));
     assert_eq!([admit("a/b", 8), admit("a/b", 9)], [Admission::Outdated; 2]);
     assert_eq!([admit("a/b", 10), admit("a/c", 8)], [Admission::Send; 2]);
@@ -68,20 +73,19 @@ fn a_live_copy_is_noted_without_a_look_at_many_filters() {
         for number in 1..filters {
             session.await_retained(&wanted(&format!("{number}")), format!("{number}").parse().unwrap());
         }
-        session.note_live_copy(&SplitName::new(&"unmatched".parse().unwrap()), index);
+        note(&mut session, "unmatched", index);
         session.admit_retained(&request, &retained("unmatched", index)) == Admission::Outdated
     };
     assert_eq!([is_noted_beside(8, 1), is_noted_beside(9, 2)], [false, true]);
 }
 
 #[test]
-fn live_copies_are_bounded_in_bytes() {
+fn the_oldest_live_copies_are_forgotten() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "#");
-    let topic = |index: u64| format!("{index}{}", "x".repeat(60_000));
-    (1..=100).for_each(|index| session.note_live_copy(&SplitName::new(&topic(index).parse().unwrap()), index));
-    let admit = |index| session.admit_retained(&request, &retained(&topic(index), index));
-    assert_eq!([admit(50), admit(100)], [Admission::Send, Admission::Outdated]);
+    (1..=1001).for_each(|index| note(&mut session, &index.to_string(), index));
+    let admit = |index: u64| session.admit_retained(&request, &retained(&index.to_string(), index));
+    assert_eq!([admit(1), admit(2)], [Admission::Send, Admission::Outdated]);
 }
 
 #[test]
@@ -98,7 +102,7 @@ fn each_subscribe_gets_its_copies() {
 fn a_repeated_subscribe_gets_what_came_live_before_it() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, first) = subscribed(&filters, "a");
-    session.note_live_copy(&SplitName::new(&"a".parse().unwrap()), 8);
+    note(&mut session, "a", 8);
     let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
     let admit = |request| session.admit_retained(request, &retained("a", 8));
     assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
@@ -201,10 +205,8 @@ fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
 fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
     let (filters, backlog) = (Filters::new(u64::MAX), Backlog::new(Budget::new(0)));
     let (mut session, _, request) = subscribed_with(&filters, "#", &backlog);
-    (1..=10).for_each(|index| {
-        session.note_live_copy(&SplitName::new(&format!("{index}{}", "x".repeat(60_000)).parse().unwrap()), index);
-    });
-    assert!(backlog.node().used() > 590_000, "{}", backlog.node().used());
+    (1..=100).for_each(|index| note(&mut session, &format!("{index}{}", "x".repeat(60_000)), index));
+    assert!((10_000..20_000).contains(&backlog.node().used()), "{}", backlog.node().used());
     session.end_request(&request);
     assert_eq!(backlog.node().used(), 0);
 }
