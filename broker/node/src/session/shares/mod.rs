@@ -5,6 +5,7 @@
 //! that the client does not acknowledge goes to another member.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, ReasonCode};
@@ -55,11 +56,13 @@ pub(super) struct Shares {
     requested: BTreeMap<MqttStr, usize>,
     /// Messages that the client has not acknowledged.
     unacknowledged: BTreeMap<PacketId, SharedMessage>,
+    /// Number of those by their share. They all refer to this copy of its text.
+    held: BTreeMap<Arc<str>, usize>,
     /// Number from which the next packet id is derived.
     next: u64,
     /// Set at the end of the connection. A request may still join or leave a share, but no messages are taken.
     is_closed: bool,
-    /// Bytes of the copies of texts, for joined and left shares and for unacknowledged messages. A text can have 65,535 bytes.
+    /// Bytes of the copies of texts, for joined and left shares and for those with unacknowledged messages. A text can have 65,535 bytes.
     text_bytes: usize,
     /// Bytes of the records of one share that was left.
     left_bytes: usize,
@@ -80,7 +83,7 @@ struct Left {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SharedMessage {
     /// Text of the shared subscription.
-    pub(super) share: Box<str>,
+    pub(super) share: Arc<str>,
     /// Number of the share.
     number: ShareId,
     /// Sequence number in its inbox.
@@ -92,13 +95,14 @@ impl Shares {
     pub(super) fn new(client: &str, receive_maximum: u16, owner: OwnerEpoch, records: Records) -> Self {
         // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
         let next = owner.get().wrapping_mul(PACKET_STEP);
-        let (joined, left, requested, unacknowledged) = Default::default();
+        let (joined, left, requested, unacknowledged, held) = Default::default();
         Self {
             receive_maximum,
             joined,
             left,
             requested,
             unacknowledged,
+            held,
             next,
             is_closed: false,
             text_bytes: 0,
@@ -183,12 +187,21 @@ impl Shares {
                 unreadable.push(item.sequence);
                 continue;
             };
-            let (share, number) = (messages.share.clone(), messages.number);
+            let (share, number) = (self.hold(&messages.share), messages.number);
             self.unacknowledged.insert(packet, SharedMessage { share, number, sequence: item.sequence });
-            self.set_text_bytes(self.text_bytes + messages.share.len());
             events.push(event);
         }
         Ok((events, unreadable))
+    }
+
+    /// Counts an unacknowledged message of a share, and returns the text for it.
+    fn hold(&mut self, share: &str) -> Arc<str> {
+        let (text, count) = self.held.remove_entry(share).unwrap_or_else(|| {
+            self.set_text_bytes(self.text_bytes + share.len());
+            (share.into(), 0)
+        });
+        self.held.insert(text.clone(), count + 1);
+        text
     }
 
     /// Returns the next packet id that is not in use.
@@ -205,14 +218,24 @@ impl Shares {
     /// Ends a delivery and returns its message; `None` for an unknown packet id.
     fn acknowledge(&mut self, packet: PacketId) -> Option<SharedMessage> {
         let message = self.unacknowledged.remove(&packet)?;
-        self.set_text_bytes(self.text_bytes - message.share.len());
+        if let Some(count @ 2..) = self.held.get_mut(&message.share) {
+            *count -= 1;
+        } else {
+            self.held.remove(&message.share);
+            self.set_text_bytes(self.text_bytes - message.share.len());
+        }
         Some(message)
+    }
+
+    /// Returns whether the client has left a share, its leader has answered, and no message of it is unacknowledged.
+    fn is_done_with(&self, share: &str) -> bool {
+        self.left.get(share).is_some_and(|left| left.is_answered) && !self.held.contains_key(share)
     }
 
     /// Does the same for a delivery that the client may not receive.
     pub(super) fn withhold(&mut self, packet: PacketId) -> Option<SharedMessage> {
         let message = self.acknowledge(packet)?;
-        if let Some(left) = self.left.get_mut(&message.share) {
+        if let Some(left) = self.left.get_mut(&*message.share) {
             left.has_withheld = true;
         }
         Some(message)
@@ -259,13 +282,9 @@ impl SessionContext {
         }
     }
 
-    /// Does the same only if the leader has answered, and the client has no unacknowledged message of the share.
+    /// Does the same only if the connection [is done](Shares::is_done_with) with the share.
     pub(super) fn close_left_if_done(&self, local: &LocalSession, share: &str) {
-        let is_done = {
-            let shares = local.shares();
-            shares.left.get(share).is_some_and(|left| left.is_answered)
-                && shares.unacknowledged.values().all(|message| *message.share != *share)
-        };
+        let is_done = local.shares().is_done_with(share);
         if is_done {
             self.close_left(local, share);
         }
@@ -390,85 +409,4 @@ impl NodeSession {
 }
 
 #[cfg(test)]
-mod tests {
-    use covey_mqtt::budget::{Backlog, Budget};
-
-    use super::super::inflight::tests::item;
-    use super::*;
-
-    fn new_shares(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch) -> Shares {
-        let mut shares = Shares::new("c", receive_maximum, owner, Backlog::new(Budget::new(0)).records());
-        for share in filters {
-            shares.join(share);
-        }
-        shares
-    }
-
-    fn messages(count: u64) -> SharedDelivery {
-        let items = (0..count).map(item).collect();
-        SharedDelivery { share: "$share/g/a".into(), number: 1, client: "c".into(), owner: OwnerEpoch::FIRST, items }
-    }
-
-    fn packets(shares: &mut Shares, count: u64) -> Vec<PacketId> {
-        let (events, _) = shares.take(&messages(count)).unwrap();
-        let packet = |event| if let Event::Deliver(delivery) = event { delivery.packet_id } else { None };
-        events.into_iter().filter_map(packet).collect()
-    }
-
-    #[test]
-    fn packet_ids_lie_above_those_of_the_session_and_differ_from_the_former_connection() {
-        let mut former = new_shares(10, &[], OwnerEpoch::new(u64::MAX));
-        let mut next = new_shares(10, &[], OwnerEpoch::new(0));
-        let (former, next) = (packets(&mut former, 200), packets(&mut next, 200));
-        assert!(former.iter().chain(&next).all(|packet| packet.get() >= FIRST_PACKET));
-        assert!(former.iter().all(|packet| !next.contains(packet)));
-    }
-
-    #[test]
-    fn a_client_that_acknowledges_nothing_has_a_bound() {
-        let mut shares = new_shares(10, &[], OwnerEpoch::FIRST);
-        let packet = packets(&mut shares, 256)[0];
-        assert_eq!(shares.take(&messages(1)).map(|_| ()), Err(Full));
-        assert!(shares.acknowledge(packet).is_some() && shares.acknowledge(packet).is_none());
-        assert_eq!(packets(&mut shares, 1).len(), 1);
-    }
-
-    #[test]
-    fn the_text_of_a_share_is_charged_while_it_is_joined_or_has_unacknowledged_messages() {
-        let (backlog, share) =
-            (Backlog::new(Budget::new(0)), Box::<str>::from(format!("$share/{}/a", "g".repeat(60_000))));
-        let mut shares = Shares::new("c", 10, OwnerEpoch::FIRST, backlog.records());
-        shares.join(&share);
-        let copies = || backlog.node().used().div_ceil(share.len());
-        assert_eq!(copies(), TEXT_COPIES);
-        shares.take(&SharedDelivery { share: share.clone(), ..messages(10) }).unwrap();
-        assert!(shares.leave(&share) && !shares.leave(&share) && shares.forget_left(&share));
-        assert_eq!(copies(), 10);
-        for packet in shares.unacknowledged.keys().copied().collect::<Vec<_>>() {
-            shares.acknowledge(packet);
-        }
-        assert_eq!(copies(), 0);
-    }
-
-    #[test]
-    fn the_copies_of_a_client_id_are_charged_while_shares_that_were_left_stay_open() {
-        let (backlog, client) = (Backlog::new(Budget::new(0)), "c".repeat(1024));
-        let mut shares = Shares::new(&client, 10, OwnerEpoch::FIRST, backlog.records());
-        let texts: Vec<_> = (0..100).map(|number| format!("$share/g/{number}")).collect();
-        for share in &texts {
-            shares.join(share);
-            assert!(shares.leave(share));
-        }
-        assert!(backlog.bytes() > 100 * 4 * client.len(), "{}", backlog.bytes());
-        assert!(texts.iter().all(|share| shares.forget_left(share)));
-        assert_eq!(backlog.bytes(), 0);
-    }
-
-    #[test]
-    fn all_shares_of_a_connection_divide_its_window() {
-        let texts: Vec<Box<str>> = (0..64).map(|number| format!("$share/g/{number}").into()).collect();
-        let window =
-            |receive_maximum, shares: usize| new_shares(receive_maximum, &texts[..shares], OwnerEpoch::FIRST).window();
-        assert_eq!([window(100, 1), window(100, 4), window(100, 64), window(3, 1)], [32, 16, 1, 3]);
-    }
-}
+mod tests;
