@@ -202,7 +202,8 @@ label!(
     PublishQueueFull = "publish_queue_full",
     /// A QoS 0 message was for a connection that reads too slowly.
     Qos0Slow = "qos0_slow",
-    /// A QoS 0 message came after its subscriber had got a newer retained message of the topic, or was replaced while it waited for one.
+    /// A QoS 0 message came after its subscriber had got a newer retained message of the topic, or was replaced while it waited for one,
+    /// or would have followed the will of its connection.
     Outdated = "outdated",
     /// A retained message of QoS 0 found the retained messages at their limit, or the volume nearly full. So did a will for queues.
     NoRoom = "no_room",

@@ -23,6 +23,7 @@ use super::inflight::Inflight;
 use super::local::{LocalSession, SessionState};
 use super::node_session::NodeSession;
 use super::unanswered::Unanswered;
+use super::will_wait::WillTopic;
 use crate::clock::whole_seconds;
 use crate::publish::{WillAuthor, message};
 use crate::shard::HeldSession;
@@ -220,7 +221,7 @@ impl NodeSessions {
             connection,
             version: request.version,
             receive_maximum: request.receive_maximum,
-            has_will: request.will.is_some(),
+            will_topic: request.will.as_ref().map(|will| WillTopic::of(&will.topic)),
             events,
             state: Mutex::new(state),
             taken: Notify::new(),

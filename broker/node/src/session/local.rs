@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::inflight::{Full, Inflight};
 use super::payloads::Payloads;
 use super::shares::Shares;
+use super::will_wait::WillTopic;
 use crate::publish::message;
 use crate::transient::{LiveCopy, TransientSession};
 
@@ -42,8 +43,8 @@ pub(super) struct LocalSession {
     pub(super) version: ProtocolVersion,
     /// Receive Maximum of the client.
     pub(super) receive_maximum: u16,
-    /// Whether the claim had a will.
-    pub(super) has_will: bool,
+    /// `None` if the claim had no will.
+    pub(super) will_topic: Option<WillTopic>,
     /// Events for the connection.
     pub(super) events: events::Sender,
     /// Counts the messages that wait for the connection.

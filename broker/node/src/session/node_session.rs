@@ -92,6 +92,27 @@ impl NodeSession {
         });
     }
 
+    /// Commits the end of a connection that holds its session. Returns the future of [`Session::end`].
+    fn commit_end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>> {
+        let (local, has_will) = (&self.local, self.local.will_topic.is_some());
+        let expiry = ended.expiry.map(whole_seconds);
+        let end = End { client: local.client.clone(), owner: local.owner, expiry, drop_will: ended.drop_will };
+        let will = local.will_topic.filter(|_| end.may_wait());
+        if let Some(routed) = will.and_then(|topic| self.queue.lock().put_will_behind(topic)) {
+            return Some(self.end_after(routed, end));
+        }
+        // Resent until it is answered, also if nobody waits for that.
+        let committed = self.shard().call(Operation::End(end));
+        (has_will || local.is_durable()).then(|| {
+            let (committed, finished) = (committed.map(drop).shared(), self.queue.lock().finished());
+            // A client may close without waiting. If the node stopped first, its will would be published and its expiry forgotten.
+            if has_will || expiry.is_some() {
+                self.spawn("end of a connection", self.context.deferred_ends.track_future(committed.clone()));
+            }
+            committed.then(|()| finished).boxed()
+        })
+    }
+
     /// Commits an end that makes a will due when the publishes of the connection are routed. Otherwise the retained will of a
     /// device could be replaced by what the device has sent before. The future resolves when the end is committed.
     fn end_after(&self, routed: CancellationToken, end: End) -> BoxFuture<'static, ()> {
@@ -308,35 +329,19 @@ impl Session for NodeSession {
 
     fn end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>> {
         let local = &self.local;
-        let shard = self.shard();
-        shard.let_go(&local.client, local.owner);
+        self.shard().let_go(&local.client, local.owner);
         self.context.close_shares(local);
         if let SessionState::Transient(session) = &mut *local.state.lock() {
             session.end_requests();
         }
         // A session that was taken over or closed by the node has been removed already.
-        let is_owner = self.context.registry.remove(local);
+        let is_owner = self.context.registry.begin_removal(local);
         self.queue.lock().end_connection(ended.drop_will, is_owner, &self.context.budget);
         local.taken.notify_waiters();
-        if !is_owner {
-            return None;
-        }
-        let expiry = ended.expiry.map(whole_seconds);
-        let end = End { client: local.client.clone(), owner: local.owner, expiry, drop_will: ended.drop_will };
-        let may_wait = local.has_will && end.may_wait();
-        if let Some(routed) = self.queue.lock().routed().filter(|_| may_wait) {
-            return Some(self.end_after(routed, end));
-        }
-        // Resent until it is answered, also if nobody waits for that.
-        let committed = shard.call(Operation::End(end));
-        (local.has_will || local.is_durable()).then(|| {
-            let (committed, finished) = (committed.map(drop).shared(), self.queue.lock().finished());
-            // A client may close without waiting. If the node stopped first, its will would be published and its expiry forgotten.
-            if local.has_will || expiry.is_some() {
-                self.spawn("end of a connection", self.context.deferred_ends.track_future(committed.clone()));
-            }
-            committed.then(|()| finished).boxed()
-        })
+        let committed = if is_owner { self.commit_end(ended) } else { None };
+        // Last, or the next claim of this client could overtake the end on another thread, and publish the will.
+        self.context.registry.remove(local);
+        committed
     }
 }
 

@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::retained_write::RetainedWrite;
 use super::retaining::{Receipts, Retaining, RetainingGuard};
+use super::will_wait::{SAME_TOPIC_PATIENCE, WillTopic};
 use crate::publish::{PendingAck, message};
 
 /// Bytes of waiting QoS 0 messages above which their client is paused, until half of that is left (docs/adr/0058-bursts.md). Those
@@ -60,6 +61,8 @@ struct EndOfConnection {
     was_owner: bool,
     /// For the unrouted publishes. A client could otherwise leave them behind with one connection after the other.
     charge: Charge,
+    /// Topic of the will that waits for these publishes, and the time from which those to that topic are dropped.
+    will: Option<(WillTopic, Instant)>,
 }
 
 /// The pauses of a client that sends QoS 0 messages faster than they are routed.
@@ -165,7 +168,19 @@ impl PublishQueue {
     /// Notes the end of the connection. The node is charged for the publishes that it leaves behind.
     pub(super) fn end_connection(&mut self, has_disconnected: bool, was_owner: bool, node: &Budget) {
         let charge = node.charge(self.unrouted_bytes);
-        self.ended = Some(Box::new(EndOfConnection { has_disconnected, was_owner, charge }));
+        self.ended = Some(Box::new(EndOfConnection { has_disconnected, was_owner, charge, will: None }));
+    }
+
+    /// Notes that the will of the connection, which has ended, waits for its publishes. Returns [`routed`](Self::routed).
+    pub(super) fn put_will_behind(&mut self, topic: WillTopic) -> Option<CancellationToken> {
+        self.ended.as_mut()?.will = Some((topic, Instant::now() + SAME_TOPIC_PATIENCE));
+        self.routed()
+    }
+
+    /// Returns whether a publish that is not being stored yet might follow the will of its topic.
+    pub(super) fn is_too_late_for_will(&self, publish: &QueuedPublish) -> bool {
+        let will = self.ended.as_ref().and_then(|ended| ended.will).filter(|_| publish.write.is_none());
+        will.is_some_and(|(topic, from)| Instant::now() >= from && topic == WillTopic::of(&publish.message.topic))
     }
 
     /// Returns whether the connection has ended with a normal DISCONNECT; `None` while it lasts.

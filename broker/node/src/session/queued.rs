@@ -94,6 +94,10 @@ impl NodeSession {
                     self.route_all(commits).await;
                     return None;
                 };
+                if self.queue.lock().is_too_late_for_will(&publish) {
+                    self.drop_outdated(&publish, commits);
+                    continue;
+                }
                 commits.has_unreserved |= publish.reservation.as_ref().is_some_and(Reservation::is_in_doubt);
                 commits.running.push_back(self.commit(publish, permit));
                 if is_alone {
@@ -107,6 +111,15 @@ impl NodeSession {
                     return Some(());
                 }
             }
+        }
+    }
+
+    /// Drops a publish that has left the queue, without an answer. The client sends one of QoS 1 or 2 again.
+    fn drop_outdated(&self, publish: &QueuedPublish, commits: &mut Commits) {
+        self.queue.lock().release(publish.bytes);
+        if publish.message.qos == QoS::AtMostOnce {
+            commits.qos_0 -= 1;
+            self.context.observer.dropped_outdated();
         }
     }
 

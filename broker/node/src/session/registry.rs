@@ -124,20 +124,25 @@ impl Registry {
         }
     }
 
-    /// Removes a session. Returns `false` if it was already removed.
-    pub(super) fn remove(&self, session: &LocalSession) -> bool {
-        let removed = {
+    /// Begins the removal of a session whose connection ends. The next CONNECT of its client still [finds it](Self::backlog_of).
+    /// Returns `false` if it was already removed.
+    pub(super) fn begin_removal(&self, session: &LocalSession) -> bool {
+        self.sessions.lock().connections.remove(&session.connection).is_some()
+    }
+
+    /// Removes a session, unless that was done before.
+    pub(super) fn remove(&self, session: &LocalSession) {
+        {
             let mut sessions = self.sessions.lock();
             if sessions.clients.get(&session.client).is_some_and(|known| known.connection == session.connection) {
                 sessions.clients.remove(&session.client);
                 sessions.clients.shrink_if_sparse();
             }
-            sessions.connections.remove(&session.connection).is_some()
-        };
+            sessions.connections.remove(&session.connection);
+        }
         if let SessionState::Transient(transient) = &mut *session.state.lock() {
             transient.forget(&self.filters);
         }
-        removed
     }
 
     /// Removes a session and asks its connection to close. The end of the connection then changes nothing any more: another

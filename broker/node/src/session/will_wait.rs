@@ -1,5 +1,6 @@
 //! The wait of a will for the earlier publishes of its connection. It is bounded, and so is the rate at which a timeout is logged.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -11,6 +12,20 @@ use crate::tally::Tally;
 /// Longest time that a will waits for the earlier publishes of its connection, whose group may have no majority. It is less
 /// than a client is kept waiting for the close after its DISCONNECT.
 const WILL_PATIENCE: Duration = Duration::from_secs(4);
+/// Time after which the publishes to the topic of a waiting will are dropped. The rest of [`WILL_PATIENCE`] is for the writes that
+/// have begun. One client can queue many seconds of commits, and a device that is gone would otherwise stay `online`.
+pub(super) const SAME_TOPIC_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Checksum of the topic of a will, which can have 65,535 bytes. A collision drops only unacknowledged publishes of the same client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct WillTopic(NonZeroU32);
+
+impl WillTopic {
+    pub(super) fn of(topic: &str) -> Self {
+        // Not zero, so that an `Option` of it fits into the size class of a session.
+        Self(NonZeroU32::new(crc32c::crc32c(topic.as_bytes())).unwrap_or(NonZeroU32::MIN))
+    }
+}
 
 /// Lets the wills of a node wait.
 #[derive(Debug, Default)]

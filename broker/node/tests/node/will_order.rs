@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_contract::config::Config;
-use covey_mqtt::session::{ConnectRequest, Ended, Message, Published, Session, Sessions, Subscription};
+use covey_mqtt::session::{ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
 use futures::FutureExt as _;
 use tokio::time::timeout;
 
-use crate::one_shard::{self, disconnect, keep_clients, publish, single_node, subscribe, take, undisturbed};
+use crate::one_shard::{
+    self, disconnect, keep_clients, publish, single_node, single_node_with, subscribe, take, undisturbed,
+};
 use crate::test_cluster::{TestCluster, filter, message, request, text, until, within};
 
 const STATE: &str = "device/state";
@@ -48,6 +50,57 @@ async fn a_will_follows_the_retained_publishes_of_its_connection() {
         take(&mut watcher).await;
     }
     assert_eq!(stored(&cluster).await, "offline");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlog_of_retained_publishes_that_outlasts_the_patience_of_a_will_does_not_replace_it() {
+    const COUNT: usize = 1500;
+    let cluster = one_shard::cluster(keep_clients).await;
+    let mut watcher = cluster.admit(0, request("watcher", 600)).await;
+    subscribe(&watcher.session, live_state()).await;
+    subscribe(&watcher.session, Subscription { retain_handling: 2, ..filter("last") }).await;
+    let device = cluster.admit(1, device()).await;
+    // Each state needs a commit of its own, at node 0. All of them would take 6 s or more.
+    cluster.links().delay(1, 0, Duration::from_millis(2));
+    for number in 0..COUNT {
+        drop(device.session.publish(Message { qos: QoS::AtMostOnce, ..state("online") }, None));
+        let other = Message { qos: QoS::AtMostOnce, retain: true, ..message(&format!("other/{number}"), "x") };
+        drop(device.session.publish(other, None));
+    }
+    drop(device.session.publish(message("last", "last"), None));
+    disconnect(&device.session).await;
+    let mut awaited = vec!["last", "offline"];
+    while !awaited.is_empty() {
+        if let Some(Event::Deliver(delivery)) = within("a delivery", watcher.events.recv()).await {
+            awaited.retain(|payload| delivery.message.payload != payload);
+        }
+    }
+    assert_eq!(stored(&cluster).await, "offline");
+    assert_eq!(cluster.node(1).retained_size().0, COUNT + 1, "the other topics have their messages");
+    assert!(cluster.counts.outdated.load(Ordering::Relaxed) > 0);
+}
+
+/// The end of a transient session with many filters takes its thread some time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_claim_does_not_overtake_a_disconnect_on_another_thread() {
+    let cluster = single_node_with(|config| config.sessions.max_subscriptions = 50_000).await;
+    let mut watcher = cluster.admit(0, request("watcher", 600)).await;
+    subscribe(&watcher.session, live_state()).await;
+    let transient = || ConnectRequest { will: Some(state("offline")), ..request("device", 0) };
+    let former = cluster.admit(0, transient()).await;
+    for part in 0..50 {
+        let wanted = |number| Subscription { retain_handling: 2, ..filter(&format!("{part}/{number}")) };
+        within("SUBACK", former.session.subscribe((0..1000).map(wanted).collect())).await;
+    }
+    former.backlog.set_busy(true);
+    let ending = tokio::task::spawn_blocking(move || drop(former.session.end(Ended { drop_will: true, expiry: None })));
+    while cluster.node(0).sessions_here() > 1 {
+        tokio::task::yield_now().await;
+    }
+    let next = cluster.admit(0, transient()).await;
+    ending.await.unwrap();
+    publish(&next.session, state("online")).await;
+    assert_eq!(take(&mut watcher).await, "online");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
