@@ -61,13 +61,16 @@ impl Aliases {
 /// Most aliases that the broker sets towards a client.
 const SENT_MAX: u16 = 32;
 /// Lengths in bytes of the topics that get an alias. In place of a shorter one it could make a packet too large for the client.
-/// The upper end bounds the memory of a connection.
 const TOPIC_LENGTHS: RangeInclusive<usize> = 4..=1024;
+/// Most bytes of all those topics. They are not charged: other clients choose them, and could have this one closed.
+const SENT_BYTES: usize = 2 << 10;
 
 /// Aliases that the broker has set towards a client. The first topics of a connection get them.
 #[derive(Debug)]
 pub(super) struct SentAliases {
     topics: HashMap<MqttStr, u16>,
+    /// Bytes of the topics.
+    bytes: usize,
     /// Topic Alias Maximum of CONNECT, at most [`SENT_MAX`].
     maximum: u16,
 }
@@ -85,7 +88,7 @@ impl SentAliases {
     /// Creates an empty mapping for a client that accepts aliases from 1 to `maximum`; `None` if it accepts none.
     pub(super) fn new(maximum: Option<u16>) -> Option<Box<Self>> {
         let maximum = maximum.filter(|maximum| *maximum > 0)?.min(SENT_MAX);
-        Some(Box::new(Self { topics: HashMap::new(), maximum }))
+        Some(Box::new(Self { topics: HashMap::new(), bytes: 0, maximum }))
     }
 
     /// Returns the alias of a topic; `None` if it has none and gets none.
@@ -94,11 +97,13 @@ impl SentAliases {
             return Some(Alias::Known(*alias));
         }
         let next = u16::try_from(self.topics.len() + 1).unwrap_or(u16::MAX);
-        (next <= self.maximum && TOPIC_LENGTHS.contains(&topic.len())).then_some(Alias::New(next))
+        let has_room = next <= self.maximum && self.bytes + topic.len() <= SENT_BYTES;
+        (has_room && TOPIC_LENGTHS.contains(&topic.len())).then_some(Alias::New(next))
     }
 
     /// Notes that the client has received a new alias.
     pub(super) fn set(&mut self, topic: &MqttStr, alias: u16) {
+        self.bytes += topic.len();
         self.topics.insert(topic.detached(), alias);
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct Memory {
     pub(super) backlog: Backlog,
     /// For its buffers and its unanswered packets.
     charge: Charge,
-    /// For its topic aliases.
+    /// For its topic aliases and its unreleased packet ids.
     records: Records,
     /// Time of the next look; `None` if there is no reason for one.
     next_look: Option<Instant>,
@@ -118,7 +118,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// # Errors
     /// Ends a connection that is behind while the budget is exhausted.
     pub(super) fn charge_memory(&mut self) -> Result<(), Ending> {
-        self.memory.records.set(self.aliases.as_ref().map_or(0, |aliases| aliases.bytes()));
+        let aliases = self.aliases.as_ref().map_or(0, |aliases| aliases.bytes());
+        self.memory.records.set(aliases + self.packet_ids.unreleased_bytes());
         // A write also stalls when the task has used up its turn.
         let is_unread = self.output.stalled().is_some() && has_budget_remaining();
         self.memory.backlog.set_blocked(is_unread || self.deliveries.holds_qos0());

@@ -16,6 +16,9 @@ use covey_codec::{PacketId, ProtocolVersion, QoS};
 
 use super::close::Ending;
 
+/// Bytes of memory that an unreleased identifier takes here and in a transient session.
+const UNRELEASED_BYTES: usize = 32;
+
 /// Exchange that an identifier is in use for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Use {
@@ -46,13 +49,31 @@ pub(super) struct PacketIds {
     /// Exchange of each identifier in use.
     uses: BTreeMap<PacketId, Use>,
     /// Number of entries that are [`Use::Requested`].
-    requests: usize,
+    requests: u16,
+    /// Number of entries that are [`Use::Received`].
+    unreleased: u16,
 }
 
 impl PacketIds {
     /// Returns the number of publishes that are not completely acknowledged, which the receive maximum bounds (4.9).
     pub(super) fn publishes(&self) -> usize {
-        self.uses.len() - self.requests
+        self.uses.len() - usize::from(self.requests)
+    }
+
+    /// Returns the bytes of memory for the identifiers whose PUBREL the client owes. MQTT 3.1.1 has no receive maximum that bounds them.
+    pub(super) fn unreleased_bytes(&self) -> usize {
+        usize::from(self.unreleased) * UNRELEASED_BYTES
+    }
+
+    /// Sets the exchange of an identifier, or frees it.
+    fn set(&mut self, id: PacketId, exchange: Option<Use>) {
+        let former = match exchange {
+            Some(exchange) => self.uses.insert(id, exchange),
+            None => self.uses.remove(&id),
+        };
+        for (count, counted) in [(&mut self.requests, Use::Requested), (&mut self.unreleased, Use::Received)] {
+            *count = *count - u16::from(former == Some(counted)) + u16::from(exchange == Some(counted));
+        }
     }
 
     /// Handles a PUBLISH above QoS 0.
@@ -68,7 +89,7 @@ impl PacketIds {
     ) -> Result<Admission, Ending> {
         match self.uses.get(&id) {
             None => {
-                self.uses.insert(id, Use::Published(qos));
+                self.set(id, Some(Use::Published(qos)));
                 Ok(Admission::Begin)
             }
             Some(Use::Received) if dup && qos == QoS::ExactlyOnce => Ok(Admission::Repeat),
@@ -88,14 +109,13 @@ impl PacketIds {
         if self.uses.contains_key(&id) {
             return Err(in_use());
         }
-        self.uses.insert(id, Use::Requested);
-        self.requests += 1;
+        self.set(id, Some(Use::Requested));
         Ok(())
     }
 
     /// Records a sent PUBREC without error.
     pub(super) fn received(&mut self, id: PacketId) {
-        self.uses.insert(id, Use::Received);
+        self.set(id, Some(Use::Received));
     }
 
     /// Handles PUBREL. An identifier that is not in use is accepted: it may be from an earlier connection of the
@@ -104,8 +124,8 @@ impl PacketIds {
     /// # Errors
     /// Fails if PUBREC has not been sent: the exchange would end while its PUBLISH is still being processed.
     pub(super) fn release(&mut self, id: PacketId) -> Result<(), Ending> {
-        match self.uses.get_mut(&id) {
-            Some(known @ (Use::Received | Use::Released)) => *known = Use::Released,
+        match self.uses.get(&id) {
+            Some(Use::Received | Use::Released) => self.set(id, Some(Use::Released)),
             None => {}
             Some(Use::Published(_) | Use::Requested) => {
                 return Err(Ending::protocol_error("pubrel before pubrec [MQTT-4.3.3-4]"));
@@ -123,9 +143,7 @@ impl PacketIds {
 
     /// Frees an identifier whose last acknowledgement was sent.
     pub(super) fn free(&mut self, id: PacketId) {
-        if self.uses.remove(&id) == Some(Use::Requested) {
-            self.requests -= 1;
-        }
+        self.set(id, None);
     }
 }
 

@@ -111,3 +111,16 @@ async fn an_alias_never_makes_a_message_too_large() {
         assert!(matches!(client.recv().await, Packet::Publish(publish) if publish.payload.len() == length));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_aliases_towards_a_client_take_few_bytes() {
+    let bench = Bench::new();
+    let mut request = connect(V5);
+    request.properties.topic_alias_maximum = Some(32);
+    let mut client = bench.connect_with(request).await;
+    for (letter, length, alias) in [("a", 1000, Some(1)), ("b", 1000, Some(2)), ("c", 1000, None), ("d", 40, Some(3))] {
+        bench.fake.tell(to_topic(&letter.repeat(length), 0)).await;
+        let Packet::Publish(arrived) = client.recv().await else { panic!("no message") };
+        assert_eq!((arrived.topic.len(), arrived.properties.topic_alias), (length, alias));
+    }
+}

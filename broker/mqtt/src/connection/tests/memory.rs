@@ -4,15 +4,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use covey_codec::packet::{Publish, PublishProperties};
+use covey_codec::packet::{Ack, Publish, PublishProperties};
 use covey_codec::{Packet, QoS, ReasonCode, encode};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::client::{Client, connect, publish, subscribe, text, unsubscribe};
+use super::client::{Client, connect, id, publish, subscribe, text, unsubscribe};
 use super::counts::Count;
 use super::deliver::delivery;
 use super::fake::{Call, FakeSession, Node, Rules};
-use super::{Bench, SECOND, V5, limits};
+use super::{Bench, SECOND, V5, V311, limits};
 use crate::budget::Charge;
 use crate::connection::{Closed, Connection, Limits};
 use crate::session::Event;
@@ -252,6 +252,26 @@ async fn long_topic_aliases_are_charged_and_short_ones_are_not() {
     assert_eq!(used(&bench), 0);
     client.send_all([aliased(1, 60_000), aliased(2, 60_000)]).await;
     expect_charged(&bench, client, 110_000).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_packet_ids_that_a_client_does_not_release_are_charged() {
+    let bench = bench();
+    let mut client = bench.connect(V311).await;
+    let publish_all = async |client: &mut Client| {
+        for packet in 1..=2000 {
+            client.send(Packet::Publish(publish(QoS::ExactlyOnce, packet))).await;
+            client.expect_ack(Packet::PubRec, packet, ReasonCode::Success).await;
+        }
+    };
+    publish_all(&mut client).await;
+    for packet in 1..=2000 {
+        client.send(Packet::PubRel(Ack::new(id(packet), ReasonCode::Success))).await;
+        client.expect_ack(Packet::PubComp, packet, ReasonCode::Success).await;
+    }
+    assert_eq!(used(&bench), 0);
+    publish_all(&mut client).await;
+    expect_charged(&bench, client, 50_000).await;
 }
 
 #[tokio::test(start_paused = true)]
