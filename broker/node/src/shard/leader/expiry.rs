@@ -249,7 +249,8 @@ impl Turn<'_> {
             && let Some((_, slot)) = slots.next()
         {
             let row_cost = if load.add(&slot, self.state) { ROW_COST + slot.size as usize / 1024 } else { 0 };
-            self.budget = self.budget.saturating_sub(1 + row_cost);
+            // A large message must not take the part of a later request, which would never get its turn.
+            self.budget = self.budget.saturating_sub(1 + row_cost).max(rest);
         }
     }
 }
@@ -288,6 +289,15 @@ mod tests {
         }
     }
 
+    fn enqueue(number: u64, qos: QoS, expiry: Option<u32>, bytes: usize) -> Operation {
+        let (publisher, retained_index, once) = Default::default();
+        let body = Bytes::from(vec![0; bytes]);
+        let publication =
+            Publication { topic: "a".into(), qos, retain: false, publisher, expiry, retained_index, once, body };
+        let sender = SenderSeq { node: NodeId::new(1), epoch: NodeEpoch::FIRST, number, floor: number };
+        Operation::Enqueue(Enqueue { sender, publication })
+    }
+
     /// Returns a shard after a restart, with an offline session whose inbox is full of messages with these expiries.
     fn full(qos: QoS, expiries: &[Option<u32>]) -> (ShardState, Disk) {
         offline(qos, expiries.len().try_into().unwrap(), expiries)
@@ -304,20 +314,7 @@ mod tests {
         let subscriptions = vec![Subscription { filter: "a".into(), options, retained: WantRetained::Never }];
         let mut operations =
             vec![Operation::Claim(claim), Operation::Subscribe { client: "c".into(), owner, subscriptions }];
-        for (number, expiry) in (1..).zip(expiries) {
-            let publication = Publication {
-                topic: "a".into(),
-                qos,
-                retain: false,
-                publisher: None,
-                expiry: *expiry,
-                retained_index: None,
-                once: None,
-                body: Bytes::new(),
-            };
-            let sender = SenderSeq { node, epoch, number, floor: number };
-            operations.push(Operation::Enqueue(Enqueue { sender, publication }));
-        }
+        operations.extend((1..).zip(expiries).map(|(number, expiry)| enqueue(number, qos, *expiry, 0)));
         operations.push(Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: true }));
         let mut disk = Disk::default();
         ShardState::default().apply(Entry { time: 0, operations }, &mut disk.rows);
@@ -336,6 +333,21 @@ mod tests {
             }
             assert_eq!(state.session(1).unwrap().inbox.len(), left, "{time}");
         }
+    }
+
+    #[test]
+    fn a_large_message_at_the_head_of_an_inbox_does_not_stop_the_search() {
+        let (mut state, mut disk) = offline(QoS::AtLeastOnce, 4, &[]);
+        let (mut expiry, sent) = (Expiry::default(), SentMessages::new(&state));
+        let messages = [(0, None, 5 << 20), (0, Some(10), 0), (10_000, None, 0)];
+        for (number, (time, interval, bytes)) in (1..).zip(messages) {
+            let mut operations = vec![enqueue(number, QoS::AtLeastOnce, interval, bytes)];
+            for _ in 0..10 {
+                state.apply(Entry { time, operations }, &mut disk.rows);
+                operations = disk.search(&mut expiry, &state, &sent, time);
+            }
+        }
+        assert_eq!(state.session(1).unwrap().inbox.len(), 2);
     }
 
     #[test]
