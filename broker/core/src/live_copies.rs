@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Bytes that a topic is charged besides its text.
-const TOPIC_BYTES: usize = 64;
+pub(crate) const TOPIC_BYTES: usize = 64;
 
 /// Highest retained index of a live copy, by topic. Encoded as the map.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

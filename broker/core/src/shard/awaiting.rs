@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::session::SessionId;
 use super::state::ShardState;
-use crate::live_copies::LiveIndexes;
+use crate::live_copies::{LiveIndexes, TOPIC_BYTES};
 use crate::subscriptions::Options;
 use crate::topic::SplitName;
 
@@ -130,20 +130,22 @@ impl Awaiting {
     }
 
     /// Notes a live copy for each filter that matches, and calls `changed` with it. The oldest copies of a filter go when all live copies
-    /// exceed `limit` bytes. With `skips_large`, as from format level 7 on, a copy that cannot stay is not noted.
+    /// exceed `limit` bytes. With `overhead`, as from format level 7 on, a copy that cannot stay is not noted. The first copy of a filter
+    /// needs room for that many bytes besides its topic.
     fn note_live_copy(
         &mut self,
         name: &SplitName<'_>,
         index: u64,
         limit: usize,
-        skips_large: bool,
+        overhead: Option<usize>,
         mut changed: impl FnMut(&str),
     ) {
         let topic = name.as_str();
         for (filter, Awaited { live, .. }) in &mut self.filters {
             let others = self.bytes - self.position_bytes - live.bytes();
             // It would be copied and removed again, for each of thousands of filters.
-            let is_too_large = skips_large && others + topic.len() > limit;
+            let overhead = overhead.map(|bytes| if live.len() == 0 { bytes } else { 0 });
+            let is_too_large = overhead.is_some_and(|overhead| others + topic.len() + overhead > limit);
             if !is_too_large && name.is_matched_by(filter.as_bytes()) && live.note(topic, index) {
                 if others + live.bytes() > limit {
                     live.shrink_to(limit.saturating_sub(others) / 2);
@@ -194,8 +196,10 @@ impl ShardState {
         } else {
             usize::MAX
         };
+        // A note that is removed at once changes no state, except that it gives inline filters their rows. All builds have to do that.
+        let overhead = is_bounded.then_some(if session.has_inline_filters { 0 } else { TOPIC_BYTES });
         if !session.awaiting.is_empty() {
-            self.change_notes(id, |awaiting, changed| awaiting.note_live_copy(name, index, limit, is_bounded, changed));
+            self.change_notes(id, |awaiting, changed| awaiting.note_live_copy(name, index, limit, overhead, changed));
         }
     }
 

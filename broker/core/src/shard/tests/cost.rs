@@ -155,6 +155,19 @@ fn the_live_copies_of_a_session_are_bounded_in_bytes() {
 }
 
 #[test]
+fn a_live_copy_that_just_does_not_fit_writes_no_row() {
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level: BOUNDED_FILTERS });
+    let owner = shard.claim_roomy(1);
+    subscribe_overlapping(&mut shard, owner);
+    // Sixteen notes leave room for this topic, but not for its note.
+    let topic = "a/".repeat(8) + &"x".repeat(61_620 - 16);
+    let publication = Publication { retained_index: Some(1), ..publication(&topic, String::new()) };
+    let (changes, _) = shard.cost(vec![Operation::Enqueue(Enqueue { sender: sender(9, 1), publication })]);
+    assert!((16..40).contains(&changes), "{changes}");
+}
+
+#[test]
 fn a_queue_is_charged_for_subscription_identifiers() {
     let mut shard = Shard::upgraded();
     let owner = shard.claim_roomy(1);
