@@ -89,6 +89,11 @@ impl Membership {
 
     /// Asks the other nodes in turn to admit this one. Keeps what they answer for the readiness check.
     pub(super) async fn try_join(&self) {
+        // An earlier request was granted. If this node leads meta by now, no other one can grant it again.
+        let cluster = self.node.meta.state.read().header().cluster.as_deref().and_then(|id| Uuid::parse_str(id).ok());
+        if let Some(cluster) = cluster.filter(|_| self.node.is_member()) {
+            return self.bind_admitted(cluster);
+        }
         let replicas = self.node.config.cluster.replicas;
         let mut answers = Vec::new();
         for ordinal in (0..replicas).map(Ordinal::new).filter(|ordinal| *ordinal != self.identity.ordinal()) {
@@ -99,11 +104,7 @@ impl Membership {
                     break;
                 };
                 if let (true, Ok(cluster)) = (reply.refused.is_empty(), Uuid::parse_str(&reply.cluster_id)) {
-                    match self.identity.bind(cluster, None) {
-                        Ok(_) => info!(%cluster, "joined"),
-                        Err(error) => warn!(%error, "failed to join"),
-                    }
-                    return;
+                    return self.bind_admitted(cluster);
                 }
                 let asked = reply.ask.map(Ordinal::new);
                 ask = asked.filter(|asked| *asked != ordinal && *asked != self.identity.ordinal());
@@ -118,6 +119,13 @@ impl Membership {
         if *known != obstacle {
             info!(obstacle, "not admitted yet; asking again");
             *known = obstacle;
+        }
+    }
+
+    fn bind_admitted(&self, cluster: Uuid) {
+        match self.identity.bind(cluster, None) {
+            Ok(_) => info!(%cluster, "joined"),
+            Err(error) => warn!(%error, "failed to join"),
         }
     }
 

@@ -413,3 +413,24 @@ async fn a_lost_disk_is_replaced_while_the_pods_of_retired_members_are_gone() {
     until("the new disk is admitted", || cluster.node(1).is_member()).await;
     all_arrive(&cluster, 1, 1).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_admitted_node_that_has_failed_to_write_its_marker_does_so_while_it_leads_meta() {
+    let mut cluster = one_shard::cluster(|_| ()).await;
+    cluster.stop(2).await;
+    cluster.lose_disk(2);
+    (0..2).for_each(|other| cluster.links().cut(2, other));
+    cluster.start(2).await;
+    let obstacle = cluster.obstruct(2, "covey.json.tmp");
+    cluster.links().heal();
+    cluster.all_serve().await;
+    until("the node is a voter", || {
+        cluster.node(2).group_status(GroupId::META).voters.contains_key(&cluster.node(2).id())
+    })
+    .await;
+    cluster.lead(GroupId::META, 2).await;
+    let is_bound = || cluster.nodes[2].as_ref().unwrap().membership.identity().cluster().is_some();
+    assert!(!is_bound());
+    std::fs::remove_dir(obstacle).unwrap();
+    until("the disk belongs to the cluster", is_bound).await;
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
@@ -355,9 +355,11 @@ impl TestCluster {
         self.dirs[ordinal] = disk;
     }
 
-    /// Makes each change of a file on the disk of a node fail.
-    pub(crate) fn obstruct(&self, ordinal: usize, file: &str) {
-        std::fs::create_dir(self.dirs[ordinal].path().join(file)).unwrap();
+    /// Makes each change of a file on the disk of a node fail, until the returned directory is removed.
+    pub(crate) fn obstruct(&self, ordinal: usize, file: &str) -> PathBuf {
+        let obstacle = self.dirs[ordinal].path().join(file);
+        std::fs::create_dir(&obstacle).unwrap();
+        obstacle
     }
 
     /// Deletes a file on the disk of a stopped node.
