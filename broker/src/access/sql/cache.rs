@@ -17,6 +17,10 @@ use crate::access::user_source::{Client, Grant};
 
 /// Bytes of all users as JSON, with their keys: 20,000 clients with ten rules each.
 const BYTES: usize = 32 << 20;
+/// Bytes that are freed besides the room for a new user, so that the cache is not searched for each one.
+const SPARE_BYTES: usize = 256 << 10;
+/// Bytes of outdated users from which one look at the cache forgets no more. A user is about a hundred allocations.
+const FORGOTTEN_BYTES: usize = 1 << 20;
 /// Time until a user is read again that could not be read.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -85,7 +89,7 @@ impl Cache {
         let former = known.as_ref().map_or(0, |(user, _)| key.bytes() + user.bytes());
         let bytes = key.bytes() + user.bytes();
         if self.bytes - former + bytes > BYTES {
-            self.retain(|other, entry| other == key || entry.is_used());
+            self.forget_unused(self.bytes - former + bytes - BYTES + SPARE_BYTES, |other, _| other != key);
         }
         if self.bytes - former + bytes > BYTES {
             self.revoke(key);
@@ -107,11 +111,15 @@ impl Cache {
         (Some(grant), is_changed)
     }
 
-    /// Returns the connected clients that are to be read again, and forgets the others.
+    /// Returns the connected clients that are to be read again, and forgets some of the others.
     pub(super) fn due(&mut self) -> Vec<Key> {
         let now = Instant::now();
-        self.retain(|_, entry| entry.due > now || entry.is_used());
-        self.entries.iter().filter(|(_, entry)| entry.due <= now).map(|(key, _)| key.clone()).collect()
+        self.forget_unused(FORGOTTEN_BYTES, |_, entry| entry.due <= now);
+        self.entries
+            .iter()
+            .filter(|(_, entry)| entry.due <= now && entry.is_used())
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     /// Keeps the rules of a client that could not be read.
@@ -129,15 +137,15 @@ impl Cache {
         }
     }
 
-    fn retain(&mut self, keep: impl Fn(&Key, &Entry) -> bool) {
+    /// Forgets entries that no connection uses and that `may_go`, until they have had `bytes` together.
+    fn forget_unused(&mut self, bytes: usize, may_go: impl Fn(&Key, &Entry) -> bool) {
         let mut freed = 0;
-        self.entries.retain(|key, entry| {
-            let is_kept = keep(key, entry);
-            if !is_kept {
-                freed += key.bytes() + entry.user.bytes();
+        for (key, entry) in self.entries.extract_if(|key, entry| may_go(key, entry) && !entry.is_used()) {
+            freed += key.bytes() + entry.user.bytes();
+            if freed >= bytes {
+                break;
             }
-            is_kept
-        });
+        }
         self.bytes -= freed;
     }
 }
@@ -193,7 +201,23 @@ mod tests {
         assert!((0..3).all(|number| cache.fresh(&key(number), TTL).is_some()));
         used.clear();
         assert!(put(&mut cache, 6, quarter * 2).0.is_some());
-        assert_eq!(cache.entries.len(), 1);
+        assert!(cache.bytes <= BYTES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_step_forgets_only_a_part_of_a_full_cache() {
+        let mut cache = Cache::default();
+        for number in 0..25_000 {
+            let before = cache.entries.len();
+            put(&mut cache, number, 1400).0.unwrap();
+            assert!(cache.entries.len() + 200 > before && cache.bytes <= BYTES, "{number}");
+        }
+        tokio::time::advance(TTL).await;
+        while let before @ 1.. = cache.entries.len() {
+            assert_eq!(cache.due(), []);
+            assert!((1..1000).contains(&(before - cache.entries.len())));
+        }
+        assert_eq!(cache.bytes, 0);
     }
 
     #[tokio::test]
