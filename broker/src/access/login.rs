@@ -204,11 +204,19 @@ impl Access {
     }
 }
 
-/// Asks the sources for a user that the document does not have.
+/// Asks the sources for a user that the document does not have. A wrong password takes the time of all sources, as for a user of the
+/// document: the client can choose which one refuses it.
 async fn look_up(sources: &[&dyn UserSource], client: Client<'_>) -> Identified {
-    for source in sources {
+    let mut sources = sources.iter();
+    while let Some(source) = sources.next() {
         match source.authenticate(client).await {
             Err(Refused::Unknown) => {}
+            Err(Refused::Wrong) if client.password.len() <= MAX_PASSWORD_BYTES => {
+                for later in sources {
+                    later.pretend(client).await;
+                }
+                return Err(Refused::Wrong);
+            }
             decided => return decided,
         }
     }

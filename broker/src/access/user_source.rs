@@ -257,6 +257,13 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_password_that_the_first_source_refuses_takes_the_time_of_all_sources() {
+        let (access, sources) = open(["bob", "carl"]).await;
+        assert_eq!(login(&access, "bob", "guess").await.unwrap_err(), Failure::BadCredentials);
+        assert_eq!(sources.map(|source| *source.pretended.lock()), [0, 1]);
+    }
+
+    #[tokio::test]
     async fn a_listener_asks_its_own_sources_in_its_own_order() {
         let (access, [sql, _]) = open(["bob", "carl"]).await;
         login(&access.accepting(&[Credentials::Http, Credentials::Sql]), "carl", "carl").await.unwrap();

@@ -119,7 +119,11 @@ impl Http {
 
     /// Asks the service about a client, unless it is known to be down.
     async fn ask(&self, client: &Client<'_>) -> Result<Answer, Refused> {
-        let password = std::str::from_utf8(client.password).map_err(|_| Refused::Wrong)?;
+        let Ok(password) = std::str::from_utf8(client.password) else {
+            // A user of the document takes this time too.
+            self.pretend(*client).await;
+            return Err(Refused::Wrong);
+        };
         let peerhost = client.peer.to_canonical().to_string();
         let login = Login { username: client.username, password, clientid: client.client_id, peerhost: &peerhost };
         let turn = self.remote.turn().await?;

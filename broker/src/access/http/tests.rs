@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use axum::Router;
@@ -112,6 +113,23 @@ async fn without_a_clear_answer_nobody_enters() {
         assert_eq!(login(&access, username, "guess").await.unwrap_err(), failure, "{username:?}");
     }
     assert!(login(&access, "ann", "secret").await.is_ok(), "these answers are no outage");
+}
+
+#[tokio::test]
+async fn a_password_that_is_no_text_takes_one_request_for_any_name() {
+    let (disk, requests) = (Disk::new(), Arc::new(AtomicUsize::new(0)));
+    let counted = requests.clone();
+    let service = Router::new().fallback(async move || {
+        counted.fetch_add(1, Ordering::Relaxed);
+        json!({"result": "deny"}).to_string()
+    });
+    let settings = serve(&disk, service, "").await;
+    let access = disk.open_sources(Authentication { http: Some(settings), ..Authentication::default() }).await;
+    for name in ["worker", "eve"] {
+        let before = requests.load(Ordering::Relaxed);
+        let refused = access.authenticate(Some(name), Some(&[0xff]), "c1", PEER, &[]).await.unwrap_err();
+        assert_eq!((refused, requests.load(Ordering::Relaxed) - before), (Failure::BadCredentials, 1), "{name}");
+    }
 }
 
 #[tokio::test]
