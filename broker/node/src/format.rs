@@ -12,7 +12,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::lease::{Grant, Renewal, Report, Verdict};
-use crate::shard::{Flush, FromShard, HeldMember, HeldSession, Item, SharedDelivery, ToShard};
+use crate::shard::{
+    Flush, FromShard, HeldMember, HeldSession, Item, Qos0Receiver, Qos0ToMany, SharedDelivery, ToShard,
+};
 use crate::transient::{FromTransient, Numbered, ToTransient};
 use crate::usage::{ShardUsage, Usage};
 
@@ -152,6 +154,13 @@ fn from_shard(samples: &mut Samples) {
     samples.add("FromShard.Lost", &FromShard::Lost { client: "client".into(), owner: OwnerEpoch::new(1029) });
     samples.add("FromShard.DeliverShared", &FromShard::DeliverShared(shared));
     samples.add("FromShard.Flush", &FromShard::Flush(flush()));
+    samples.add("FromShard.Qos0ToMany", &FromShard::Qos0ToMany(qos0_to_many()));
+}
+
+fn qos0_to_many() -> Qos0ToMany {
+    let receiver =
+        Qos0Receiver { client: "client".into(), owner: OwnerEpoch::new(1063), retain: true, identifiers: vec![1064] };
+    Qos0ToMany { receivers: vec![receiver], expiry: Some(1065), body: Bytes::from_static(b"body") }
 }
 
 fn renewal(usage: Usage) -> Renewal {

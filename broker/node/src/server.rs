@@ -19,7 +19,7 @@ use crate::lease;
 use crate::membership::Membership;
 use crate::network::Network;
 use crate::node::Node;
-use crate::shard::{FromShard, ToShard};
+use crate::shard::{FromShard, LeaderEnd, ToShard};
 use crate::tasks::Tasks;
 use crate::transient::Incoming;
 use crate::window;
@@ -79,7 +79,7 @@ impl Service for PeerService {
         let (replies, answers) = mpsc::unbounded_channel::<FromShard>();
         let serving = serve_shard(self.network.clone(), frames, replies);
         self.tasks.spawn("shard link", serving);
-        let answers = self.network.frames_of(answers, |answer| matches!(answer, FromShard::Qos0 { .. }));
+        let answers = self.network.frames_of(answers, FromShard::qos0_deliveries);
         answers.map(|answer| Ok(frame::encode(&answer))).boxed()
     }
 
@@ -124,18 +124,35 @@ async fn serve_shard(network: Arc<Network>, mut frames: Messages<Frame>, replies
     let Some(Ok(attach)) = frames.next().await.map(frame::receive::<ToShard>) else { return };
     let ToShard::Attach { shard, .. } = &attach else { return };
     let Some(leader) = network.link_to_leader(*shard, replies) else { return };
-    let (mut next, qos0_window, mut intake) = (Some(attach), window::window(), Intake::default());
-    while let Some(mut frame) = next.take() {
-        if let ToShard::Qos0 { body, topic, publisher, .. } = &mut frame {
-            // The stream is not read while the leader lags, and the other node drops what it cannot send.
-            qos0_window.relieved().await;
-            let frames = window::frames_to_shard(topic, publisher.as_deref());
-            *body = window::charge_qos0(&qos0_window, std::mem::take(body), frames);
+    pass_frames(attach, frames, &leader).await;
+}
+
+/// Passes frames to a leader. The stream is not read while that lags behind those which get no answer, since nothing else paces them.
+/// The other node then drops QoS 0 messages, and keeps the changes of members for later.
+async fn pass_frames(first: ToShard, mut frames: Messages<Frame>, leader: &LeaderEnd) {
+    let (mut next, waiting, mut intake) = (Some(first), window::window(), Intake::default());
+    while let Some(frame) = next.take() {
+        let mut charge = None;
+        if let Some(bytes) = unpaced_bytes(&frame) {
+            waiting.relieved().await;
+            charge = Some(waiting.charge(bytes));
         }
-        if !leader.send(frame) {
+        if !leader.send(frame, charge) {
             return;
         }
         next = intake.next(&mut frames).await.and_then(|frame| frame::receive(frame).ok());
+    }
+}
+
+/// Returns the bytes that a QoS 0 message or a change of a member is charged; `None` for other frames.
+fn unpaced_bytes(frame: &ToShard) -> Option<usize> {
+    match frame {
+        ToShard::Qos0 { body, topic, publisher, .. } => {
+            Some(window::qos0_size(body, window::frames_to_shard(topic, publisher.as_deref())))
+        }
+        ToShard::OpenMember(held) => Some(window::member_size(&held.share, &held.client)),
+        ToShard::CloseMember { share, client, .. } => Some(window::member_size(share, client)),
+        _ => None,
     }
 }
 
@@ -148,4 +165,32 @@ pub fn peer_service(node: &Node, membership: Arc<Membership>) -> Arc<dyn Service
         membership,
         tasks: node.tasks.clone(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use covey_core::shard::Qos0Receivers;
+    use covey_types::OwnerEpoch;
+
+    use super::*;
+    use crate::publish::message;
+
+    #[tokio::test(start_paused = true)]
+    async fn frames_without_an_answer_are_not_read_while_the_leader_lags() {
+        let close =
+            ToShard::CloseMember { share: "s".repeat(60_000).into(), client: "c".into(), owner: OwnerEpoch::FIRST };
+        let news = message::of_broker(message::text("news"), vec![0; 60_000].into());
+        for frame in [close, ToShard::qos0(&news, news.body.clone(), Qos0Receivers::All)] {
+            let ((to, mut inbound), replies) = (mpsc::unbounded_channel(), mpsc::unbounded_channel().0);
+            let leader = LeaderEnd::open(1, to, replies).unwrap();
+            let frames = futures::stream::repeat(frame::encode(&frame)).take(200).map(Ok).boxed();
+            let mut passing = std::pin::pin!(pass_frames(frame, frames, &leader));
+            assert!(tokio::time::timeout(Duration::from_secs(1), &mut passing).await.is_err());
+            assert!((100..150).contains(&inbound.len()), "{} frames wait", inbound.len());
+            while inbound.try_recv().is_ok() {}
+            passing.await;
+        }
+    }
 }

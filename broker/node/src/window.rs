@@ -54,9 +54,14 @@ pub(crate) fn frames_to_shard(topic: &str, publisher: Option<&str>) -> usize {
     frames_for(topic.len() + publisher.map_or(0, str::len))
 }
 
+/// Returns the bytes that a QoS 0 message is charged in a window, if this many frames share its body.
+pub(crate) fn qos0_size(body: &[u8], frames: usize) -> usize {
+    body.len() + frames * FRAME_BYTES
+}
+
 /// Returns the body for this many frames of a QoS 0 message. It counts in the window until the last of them is dropped.
-pub(crate) fn charge_qos0(window: &Budget, body: Bytes, frames: usize) -> Bytes {
-    let size = body.len() + frames * FRAME_BYTES;
+fn charge_qos0(window: &Budget, body: Bytes, frames: usize) -> Bytes {
+    let size = qos0_size(&body, frames);
     window.attach(body, size)
 }
 

@@ -38,7 +38,7 @@ struct Known {
 
 impl FormatLevel {
     /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-    pub(crate) const OWN: u32 = Self::HINTS;
+    pub(crate) const OWN: u32 = Self::QOS0_TO_MANY;
     /// Retained writes have exactly-once keys.
     pub(crate) const RETAINED_KEYS: u32 = 1;
     /// Shards apply `Operation::DropExpired`.
@@ -67,6 +67,8 @@ impl FormatLevel {
     pub(crate) const USER_QUOTAS: u32 = covey_core::shard::USER_QUOTAS;
     /// Meta applies `Command::StoreHint`, and nodes deliver hints and keep their order.
     pub(crate) const HINTS: u32 = 17;
+    /// Nodes read `FromShard::Qos0ToMany`.
+    pub(crate) const QOS0_TO_MANY: u32 = 18;
 
     /// Checks that this version knows a level.
     ///

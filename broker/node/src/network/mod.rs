@@ -86,17 +86,13 @@ impl Network {
 
     /// Returns the frames of a channel for a stream to another node. QoS 0 messages are not sent again, so those that are left at
     /// its end count as dropped.
-    pub(crate) fn frames_of<T, F: Fn(&T) -> bool>(
+    pub(crate) fn frames_of<T, F: Fn(&T) -> usize>(
         &self,
         channel: mpsc::UnboundedReceiver<T>,
-        is_qos0: F,
+        qos0_messages: F,
     ) -> impl futures::Stream<Item = T> + use<T, F> {
         let observer = self.observer.clone();
-        outgoing_or(channel, move |frame| {
-            if is_qos0(&frame) {
-                observer.dropped_unreachable();
-            }
-        })
+        outgoing_or(channel, move |frame| (0..qos0_messages(&frame)).for_each(|_| observer.dropped_unreachable()))
     }
 
     /// Notes that another node has asked this one for a lease, or has forwarded a command such as its request for an epoch.
@@ -195,7 +191,7 @@ impl PeerDialer for Network {
         Box::pin(async move {
             let peer = self.peer(node).await?;
             let (to, frames) = mpsc::unbounded_channel::<Frame>();
-            let from = peer.transient(self.frames_of(frames, transient::is_qos0)).await.ok()?;
+            let from = peer.transient(self.frames_of(frames, |frame| transient::is_qos0(frame).into())).await.ok()?;
             Some(Stream { to, from })
         })
     }

@@ -127,7 +127,7 @@ impl Network {
     /// Opens a link to another node and sends `attach` on it; `None` if the node is not reached.
     async fn remote_link(&self, node: NodeId, attach: &ToShard) -> Option<Link> {
         let (to, frames) = mpsc::unbounded_channel();
-        let frames = self.frames_of(frames, |(frame, _)| matches!(frame, ToShard::Qos0 { .. }));
+        let frames = self.frames_of(frames, |(frame, _)| matches!(frame, ToShard::Qos0 { .. }).into());
         let frames = frames.map(|(frame, _charge)| frame::encode(&frame));
         let opening = async { self.peer(node).await?.shard(frames).await.ok() };
         let answers = timeout(OPEN_TIMEOUT, opening).await.ok()??;

@@ -328,6 +328,7 @@ impl DeliverySink for Registry {
             | FromShard::Answer { .. }
             | FromShard::Enqueued { .. }
             | FromShard::Flush(_)
+            | FromShard::Qos0ToMany(_)
             | FromShard::DeliverShared(_) => None,
         }
     }

@@ -17,8 +17,8 @@ pub(crate) type LinkId = u64;
 pub(crate) enum Inbound {
     /// A link was opened; `replies` goes to the node and is dropped if this node does not lead.
     Opened { link: LinkId, replies: mpsc::UnboundedSender<FromShard> },
-    /// A frame arrived on a link, in the order in which it was sent.
-    Frame { link: LinkId, frame: ToShard },
+    /// A frame arrived on a link, in the order in which it was sent. The charge lasts until the leader has handled it.
+    Frame { link: LinkId, frame: ToShard, charge: Option<Charge> },
     /// A link has ended, by either side.
     Closed { link: LinkId },
 }
@@ -49,10 +49,10 @@ impl LinkSender {
         self.send_charged(frame, None)
     }
 
-    /// Like [`send`](Self::send). The charge lasts while the frame waits for the stream to another node.
+    /// Like [`send`](Self::send). The charge lasts while the frame waits for the leader here, or for the stream to another node.
     pub(crate) fn send_charged(&self, frame: ToShard, charge: Option<Charge>) -> bool {
         match self {
-            Self::Local(end) => end.send(frame),
+            Self::Local(end) => end.send(frame, charge),
             Self::Remote(stream) => stream.send((frame, charge)).is_ok(),
         }
     }
@@ -77,8 +77,8 @@ impl LeaderEnd {
     }
 
     /// Passes a frame of the node to the leader. Returns `false` if the leader's task has ended.
-    pub(crate) fn send(&self, frame: ToShard) -> bool {
-        self.leader.send(Inbound::Frame { link: self.link, frame }).is_ok()
+    pub(crate) fn send(&self, frame: ToShard, charge: Option<Charge>) -> bool {
+        self.leader.send(Inbound::Frame { link: self.link, frame, charge }).is_ok()
     }
 }
 

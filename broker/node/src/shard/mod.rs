@@ -17,6 +17,6 @@ mod wire;
 pub(super) use client::{DeliverySink, ShardClient, ShardDialer};
 pub(super) use leader::{Leader, LeaderContext, Memory, StoredBodies};
 pub(super) use link::{Inbound, LeaderEnd, Link, LinkId, LinkSender};
-#[cfg(test)]
-pub(super) use wire::HeldMember;
 pub(super) use wire::{Acknowledgement, Flush, FromShard, HeldSession, Item, SharedDelivery, ToShard};
+#[cfg(test)]
+pub(super) use wire::{HeldMember, Qos0Receiver, Qos0ToMany};

@@ -119,11 +119,61 @@ pub(crate) enum FromShard {
     /// Asks for [`ToShard::Flushed`] when the connection has written the earlier deliveries to its socket. One that ends first
     /// gets no answer.
     Flush(Flush),
+    /// Stands for a [`Qos0`](Self::Qos0) for each of its receivers, so that the body crosses the network once.
+    Qos0ToMany(Qos0ToMany),
 }
 
 impl FromShard {
     /// Operations of the node wait for the log. It is the answer to no call, so each version takes it as a heartbeat.
     pub(crate) const STILL_WAITING: Self = Self::Answer { id: 0, outcome: Outcome::Done };
+
+    /// Returns the number of its deliveries at QoS 0.
+    pub(crate) fn qos0_deliveries(&self) -> usize {
+        match self {
+            Self::Qos0 { .. } => 1,
+            Self::Qos0ToMany(message) => message.receivers.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// A QoS 0 message for several sessions of one node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Qos0ToMany {
+    /// Their connections.
+    pub receivers: Vec<Qos0Receiver>,
+    /// Remaining message expiry in seconds; `None` for none.
+    pub expiry: Option<u32>,
+    /// An encoded MQTT 5 PUBLISH.
+    pub body: Bytes,
+}
+
+/// A connection that gets a [`Qos0ToMany`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Qos0Receiver {
+    /// Client id.
+    pub client: Box<str>,
+    /// Owner epoch of the connection.
+    pub owner: OwnerEpoch,
+    /// Retain flag of its delivery.
+    pub retain: bool,
+    /// Subscription identifiers.
+    pub identifiers: Vec<u32>,
+}
+
+impl Qos0ToMany {
+    /// Returns the frames that it stands for. They share its body.
+    pub(crate) fn into_frames(self) -> impl Iterator<Item = FromShard> {
+        let Self { receivers, expiry, body } = self;
+        receivers.into_iter().map(move |Qos0Receiver { client, owner, retain, identifiers }| FromShard::Qos0 {
+            client,
+            owner,
+            retain,
+            identifiers,
+            expiry,
+            body: body.clone(),
+        })
+    }
 }
 
 /// A receiver whose deliveries are paused until its node has passed on the earlier ones.

@@ -4,14 +4,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::QoS;
-use covey_mqtt::session::{Connected, Message, Published, Session, Sessions};
+use covey_mqtt::session::{Connected, Message, Published, Session, Sessions, Subscription};
 use covey_node::NodeSession;
 use covey_types::{GroupId, ShardId};
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, timeout};
 
-use crate::one_shard::{self, SHARD, publish, subscribe, take, undisturbed};
-use crate::test_cluster::{TestCluster, filter, message, receive, request, until, within};
+use crate::one_shard::{self, SHARD, keep_clients, publish, subscribe, take, undisturbed};
+use crate::test_cluster::{TestCluster, delivery, filter, message, receive, request, until, within};
 
 const WORKERS: usize = 64;
 
@@ -244,4 +244,37 @@ async fn the_publishes_of_connections_that_are_ready_together_share_an_entry() {
     }
     // The runtime ends a yield early when it looks at its timers and sockets.
     assert!(last() - before < rounds * 3 / 2, "{} entries", last() - before);
+}
+
+/// Connects clients to a node and subscribes them to `news` at QoS 0.
+pub(crate) async fn readers_of_news(
+    cluster: &TestCluster,
+    node: usize,
+    session_expiry: u64,
+    count: u64,
+) -> Vec<Connected<NodeSession>> {
+    let read = async |number| {
+        let reader = cluster.admit(node, request(&format!("reader-{number}"), session_expiry)).await;
+        within("SUBACK", reader.session.subscribe(vec![Subscription { qos: QoS::AtMostOnce, ..filter("news") }])).await;
+        reader
+    };
+    join_all((0..count).map(read)).await
+}
+
+/// With a copy for each reader, the link would take 30 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_qos_0_message_for_many_durable_sessions_of_a_node_crosses_its_link_once() {
+    const MESSAGES: usize = 3;
+    let cluster = one_shard::cluster(keep_clients).await;
+    let mut readers = readers_of_news(&cluster, 1, 600, 200).await;
+    let writer = cluster.admitted(2, "writer").await;
+    cluster.links().throttle(2_000_000);
+    let (began, payload) = (Instant::now(), |number: usize| number.to_string().repeat(100_000));
+    for number in 0..MESSAGES {
+        writer.session.publish_unanswered(Message { qos: QoS::AtMostOnce, ..message("news", &payload(number)) });
+        for reader in &mut readers {
+            assert!(delivery(reader).await.message.payload == payload(number));
+        }
+    }
+    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
 }

@@ -3,10 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use covey_codec::QoS;
-use covey_mqtt::session::{Message, Session, Subscription};
+use covey_mqtt::session::{Message, Session};
 
 use crate::one_shard::{self, keep_clients};
-use crate::test_cluster::{filter, message, request, until, within};
+use crate::shard_links::readers_of_news;
+use crate::test_cluster::{message, until};
 
 /// Messages of 64 KiB. Together they fit into the window of a link.
 const MESSAGES: u64 = 120;
@@ -14,10 +15,9 @@ const MESSAGES: u64 = 120;
 const TAKEN: u64 = 70;
 
 /// Publishes on a node while the link to the subscriber's node is cut. Node 2 leads the shard.
-async fn assert_counted(publisher: usize, subscriber: usize, session_expiry: u64) {
+async fn assert_counted(publisher: usize, subscriber: usize, session_expiry: u64, readers: u64) {
     let mut cluster = one_shard::cluster(keep_clients).await;
-    let reader = cluster.admit(subscriber, request("subscriber", session_expiry)).await;
-    within("SUBACK", reader.session.subscribe(vec![Subscription { qos: QoS::AtMostOnce, ..filter("news") }])).await;
+    let _readers = readers_of_news(&cluster, subscriber, session_expiry, readers).await;
     let writer = cluster.admitted(publisher, "publisher").await;
     let news = Message { qos: QoS::AtMostOnce, ..message("news", &"x".repeat(64 << 10)) };
     cluster.links().cut(publisher, subscriber);
@@ -25,22 +25,27 @@ async fn assert_counted(publisher: usize, subscriber: usize, session_expiry: u64
         writer.session.publish_unanswered(news.clone());
     }
     let counted = || cluster.counts.unreachable.load(Ordering::Relaxed);
-    until("the messages are counted", || counted() >= MESSAGES - TAKEN).await;
-    assert!(counted() <= MESSAGES, "{} messages are counted", counted());
+    until("the messages are counted", || counted() >= readers * (MESSAGES - TAKEN)).await;
+    assert!(counted() <= readers * MESSAGES, "{} messages are counted", counted());
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn qos_0_messages_on_their_way_to_a_shard_are_counted_when_the_link_ends() {
-    Box::pin(assert_counted(1, 2, 600)).await;
+    Box::pin(assert_counted(1, 2, 600, 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn qos_0_messages_on_their_way_from_a_shard_are_counted_when_the_link_ends() {
-    Box::pin(assert_counted(2, 1, 600)).await;
+    Box::pin(assert_counted(2, 1, 600, 1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frame_for_several_sessions_is_counted_for_each_when_the_link_ends() {
+    Box::pin(assert_counted(2, 1, 600, 3)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn qos_0_messages_for_transient_sessions_are_counted_when_the_stream_ends() {
-    Box::pin(assert_counted(2, 1, 0)).await;
+    Box::pin(assert_counted(2, 1, 0, 1)).await;
 }

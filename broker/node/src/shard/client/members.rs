@@ -20,7 +20,7 @@ use crate::window;
 pub(super) struct Members {
     /// By the text of the share and by client id.
     shares: HashMap<Box<str>, HashMap<Box<str>, Member>>,
-    /// Counts the frames that the link has not taken.
+    /// Counts the frames that the leader here, or the link to it, has not taken.
     window: Budget,
     /// True if a member may wait for room in the window.
     has_unsent: bool,

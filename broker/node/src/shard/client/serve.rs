@@ -103,19 +103,22 @@ impl ShardClient {
             if is_delivery && self.format_level.is_at_least(FormatLevel::FLUSHES) {
                 flow.report_memory(sink.percent_used(), &to);
             }
-            let is_qos0 = matches!(frame, FromShard::Qos0 { .. });
-            let is_answer = matches!(frame, FromShard::Enqueued { .. } | FromShard::Answer { .. });
-            let work = || self.on_frame(frame, epoch, &to, &flow, sink);
-            let is_open = if is_answer {
-                intake.begin_frame().await;
-                work()
-            } else if is_qos0 {
-                if intake.handle_qos0(work).await.is_none() {
-                    sink.on_overrun();
+            let is_open = match frame {
+                FromShard::Qos0 { .. } => {
+                    pass_qos0(frame, &mut intake, sink).await;
+                    true
                 }
-                true
-            } else {
-                intake.handle(work).await
+                FromShard::Qos0ToMany(message) => {
+                    for frame in message.into_frames() {
+                        pass_qos0(frame, &mut intake, sink).await;
+                    }
+                    true
+                }
+                FromShard::Enqueued { .. } | FromShard::Answer { .. } => {
+                    intake.begin_frame().await;
+                    self.on_frame(frame, epoch, &to, &flow, sink)
+                }
+                _ => intake.handle(|| self.on_frame(frame, epoch, &to, &flow, sink)).await,
             };
             if !is_open {
                 return;
@@ -278,6 +281,13 @@ impl ShardClient {
             }
         }
         true
+    }
+}
+
+/// Passes a QoS 0 message to its session, or drops it if such messages have held the link up for too long.
+async fn pass_qos0(frame: FromShard, intake: &mut Intake, sink: &impl DeliverySink) {
+    if intake.handle_qos0(|| sink.on_shard(frame)).await.is_none() {
+        sink.on_overrun();
     }
 }
 

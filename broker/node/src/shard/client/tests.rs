@@ -4,6 +4,7 @@ use futures::StreamExt as _;
 use tokio::sync::mpsc;
 
 use super::*;
+use crate::shard::LeaderEnd;
 use crate::shard::late_ends::claim_of;
 
 #[tokio::test]
@@ -100,6 +101,17 @@ async fn changes_of_members_wait_for_a_slow_link_and_only_the_latest_are_sent() 
         }
     }
     assert_eq!(known.into_values().collect::<Vec<_>>(), [(5, 2); 200]);
+}
+
+#[test]
+fn changes_of_members_wait_for_a_slow_leader_on_this_node() {
+    let ((to, inbound), replies) = (mpsc::unbounded_channel(), mpsc::unbounded_channel().0);
+    let link = LinkSender::Local(Arc::new(LeaderEnd::open(1, to, replies).unwrap()));
+    let (mut members, share) = (Members::default(), format!("$share/{}/a", "g".repeat(60_000)));
+    (0..1000).for_each(|_| members.open(&share, "c", OwnerEpoch::FIRST, 1, Some(&link)));
+    assert!((100..150).contains(&inbound.len()), "{} frames wait", inbound.len());
+    drop(inbound);
+    assert_eq!(members.awaited_window().map(|window| window.used()), Some(0));
 }
 
 #[tokio::test(start_paused = true)]

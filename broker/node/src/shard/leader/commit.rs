@@ -9,8 +9,7 @@ use tracing::info;
 use super::batch::{Completed, Waiter};
 use super::routes::{Step, Waiting};
 use super::{Leader, Term, note_acknowledged, send, send_all};
-use crate::shard::link::LinkId;
-use crate::shard::wire::{FromShard, ToShard};
+use crate::shard::wire::FromShard;
 
 impl Leader {
     /// Answers the operations of an entry. Returns `false` if the entry was not committed, or if
@@ -86,10 +85,10 @@ impl Leader {
         }
         if fenced {
             term.shares.await_reports();
-            let early: Vec<(LinkId, Vec<ToShard>)> =
+            let early: Vec<_> =
                 term.links.iter_mut().map(|(link, state)| (*link, std::mem::take(&mut state.early))).collect();
             for (link, frames) in early {
-                for frame in frames {
+                for (frame, _charge) in frames {
                     self.on_frame(term, link, frame);
                 }
             }

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_core::shard::Effect;
-use covey_mqtt::budget::Budget;
+use covey_mqtt::budget::{Budget, Charge};
 use covey_raft::{Leadership, Pipeline, RaftGroups};
 use covey_supervise::ticks;
 use covey_types::{GroupId, NodeEpoch, NodeId, ShardId};
@@ -152,7 +152,7 @@ struct LinkState {
     /// Node and epoch from `Attach`; `None` before.
     node: Option<(NodeId, NodeEpoch)>,
     /// Frames that arrived before the fence was committed, in order.
-    early: Vec<ToShard>,
+    early: Vec<(ToShard, Option<Charge>)>,
     /// Counts the QoS 0 messages that the link has not taken.
     qos0_window: Budget,
     /// Counts what shares hold for the link: messages and long texts that it has not taken, and its
@@ -291,10 +291,10 @@ impl Leader {
             Inbound::Closed { link } => {
                 drop_link(term, link);
             }
-            Inbound::Frame { link, frame } => {
+            Inbound::Frame { link, frame, charge } => {
                 let serving = term.routes.is_serving();
                 match term.links.get_mut(&link) {
-                    Some(state) if !serving => state.early.push(frame),
+                    Some(state) if !serving => state.early.push((frame, charge)),
                     Some(_) => self.on_frame(term, link, frame),
                     None => self.discard(&frame),
                 }

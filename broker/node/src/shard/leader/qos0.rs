@@ -12,21 +12,26 @@ use std::time::Duration;
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Publication, Qos0Receivers, Session, SessionId};
 use covey_mqtt::budget::{Budget, Charge};
-use covey_types::{InboxSeq, OwnerEpoch};
+use covey_types::{InboxSeq, Knob, OwnerEpoch};
 use tokio::time::Instant;
 
 use super::{Leader, Term, send};
+use crate::membership::FormatLevel;
 use crate::shard::link::LinkId;
-use crate::shard::wire::FromShard;
-use crate::window::{forward_qos0, frames_for, window};
+use crate::shard::wire::{FromShard, Qos0Receiver, Qos0ToMany};
+use crate::window::{forward_qos0, frames_for};
 
 /// Bytes of the held messages of one session from which on no further one is held. They are released at once, so they must fit into the
 /// 1,000 messages and the 1 MiB that a connection takes, even with two more packets of the default size.
 const MAX_HELD_BYTES: usize = 192 << 10;
+/// The same for all sessions of a shard. It is no knob, because the order of messages ends here.
+const MAX_ALL_HELD_BYTES: usize = 8 << 20;
 /// Most sessions with held messages. The leader looks at each of them every few milliseconds.
 const MAX_HELD_SESSIONS: usize = 1024;
 /// Longest time that a message is held. It exceeds the time after which a leader gives up on an entry of ordinary size.
 const MAX_HELD_TIME: Duration = Duration::from_secs(15);
+/// Receivers from which a frame is full. One with a long client id or many subscription identifiers counts as several.
+const RECEIVERS_PER_FRAME: Knob = Knob::new(4096, 2);
 
 /// A message that is delivered at QoS 0.
 pub(super) struct Qos0<'a> {
@@ -50,6 +55,29 @@ struct Receiver {
     owner: OwnerEpoch,
     retain_as_published: bool,
     identifiers: Vec<u32>,
+}
+
+impl Receiver {
+    /// Returns what it is charged in a window, in [plain frames](frames_for).
+    fn frames(&self) -> usize {
+        frames_for(self.client.len() + size_of_val(self.identifiers.as_slice()))
+    }
+
+    /// Moves its texts into a frame. `retain` is the flag of the message.
+    fn take_for_frame(&mut self, retain: bool) -> Qos0Receiver {
+        let (client, identifiers) = (take(&mut self.client), take(&mut self.identifiers));
+        Qos0Receiver { client, owner: self.owner, retain: retain && self.retain_as_published, identifiers }
+    }
+}
+
+/// Returns how many of the first receivers share a frame.
+fn receivers_of_one_frame(receivers: &[Receiver]) -> usize {
+    let mut frames = 0;
+    let fills = |receiver: &Receiver| {
+        frames += receiver.frames();
+        frames >= RECEIVERS_PER_FRAME.get()
+    };
+    receivers.iter().position(fills).map_or(receivers.len(), |last| last + 1)
 }
 
 /// Order of QoS 0 messages and retained messages in one term.
@@ -88,7 +116,7 @@ struct HeldCopy {
 
 impl HeldCopies {
     pub(super) fn new() -> Self {
-        Self { sessions: HashMap::new(), newest_retained: HashMap::new(), window: window() }
+        Self { sessions: HashMap::new(), newest_retained: HashMap::new(), window: Budget::new(MAX_ALL_HELD_BYTES) }
     }
 
     /// Returns whether no message waits for [`Leader::release_copies`].
@@ -190,21 +218,31 @@ impl Leader {
     }
 
     /// Sends a message to receivers on one link, if that has room.
-    fn send_qos0(&self, term: &mut Term, receivers: &mut [Receiver], retain: bool, expiry: Option<u32>, body: &[u8]) {
-        let Some(link) = receivers.first().and_then(|receiver| term.links.get(&receiver.link)) else {
+    fn send_qos0(
+        &self,
+        term: &mut Term,
+        mut receivers: &mut [Receiver],
+        retain: bool,
+        expiry: Option<u32>,
+        body: &[u8],
+    ) {
+        let Some((&link, state)) = receivers.first().and_then(|receiver| term.links.get_key_value(&receiver.link))
+        else {
             return receivers.iter().for_each(|_| self.context.on_unreachable());
         };
-        let frames = receivers
-            .iter()
-            .map(|receiver| frames_for(receiver.client.len() + size_of_val(receiver.identifiers.as_slice())))
-            .sum();
-        let Ok(body) = forward_qos0(&link.qos0_window, body, frames) else {
+        let Ok(body) = forward_qos0(&state.qos0_window, body, receivers.iter().map(Receiver::frames).sum()) else {
             return receivers.iter().for_each(|_| self.context.on_overrun());
         };
-        for Receiver { link, client, owner, retain_as_published, identifiers, .. } in receivers {
-            let (client, owner, identifiers) = (take(client), *owner, take(identifiers));
-            let retain = retain && *retain_as_published;
-            send(term, *link, FromShard::Qos0 { client, owner, retain, identifiers, expiry, body: body.clone() });
+        let may_share = receivers.len() > 1 && self.format_level.is_at_least(FormatLevel::QOS0_TO_MANY);
+        while !receivers.is_empty() {
+            let part = receivers.split_off_mut(..receivers_of_one_frame(receivers)).unwrap_or_default();
+            let receivers = part.iter_mut().map(|receiver| receiver.take_for_frame(retain)).collect();
+            let message = Qos0ToMany { receivers, expiry, body: body.clone() };
+            if may_share {
+                send(term, link, FromShard::Qos0ToMany(message));
+            } else {
+                message.into_frames().for_each(|frame| send(term, link, frame));
+            }
         }
     }
 
