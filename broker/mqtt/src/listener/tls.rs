@@ -1,7 +1,8 @@
 //! A TLS stream that bounds what a client can send without any plaintext.
 //!
 //! rustls buffers up to 64 KiB of an unfinished handshake message, also after the handshake, and derives a key for each
-//! `KeyUpdate` of 27 bytes. The limits of a connection see neither, since they count plaintext.
+//! `KeyUpdate` of 27 bytes. It queues its answer with the next write, even if its buffer is full. The limits of a connection see none of
+//! that, since they count plaintext.
 
 use std::io::{self, IoSlice, Read as _};
 use std::pin::{Pin, pin};
@@ -39,10 +40,15 @@ impl<IO> Socket<IO> {
     }
 }
 
-impl<IO> Tls<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> Tls<IO> {
     pub(super) fn new(mut accepted: TlsStream<Socket<IO>>) -> Self {
         accepted.get_mut().0.allowed = MAX_RECORD;
         Self(accepted)
+    }
+
+    /// Ready when the socket has taken all records. Otherwise each attempt to write could add the answer to a `KeyUpdate`.
+    fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.0.get_ref().1.wants_write() { Pin::new(&mut self.0).poll_flush(cx) } else { Poll::Ready(Ok(())) }
     }
 }
 
@@ -83,11 +89,12 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tls<IO> {
     }
 }
 
-/// Implements [`AsyncWrite`] by a field.
+/// Implements [`AsyncWrite`] by a field. A write first waits for `$writable`, if that method is named.
 macro_rules! write_to {
-    ($wrapper:ident, $field:tt) => {
+    ($wrapper:ident, $field:tt $(, $writable:ident)?) => {
         impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for $wrapper<IO> {
             fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+                $(ready!(self.$writable(cx))?;)?
                 Pin::new(&mut self.$field).poll_write(cx, buf)
             }
 
@@ -96,6 +103,7 @@ macro_rules! write_to {
                 cx: &mut Context<'_>,
                 bufs: &[IoSlice<'_>],
             ) -> Poll<io::Result<usize>> {
+                $(ready!(self.$writable(cx))?;)?
                 Pin::new(&mut self.$field).poll_write_vectored(cx, bufs)
             }
 
@@ -115,7 +123,7 @@ macro_rules! write_to {
 }
 
 write_to!(Socket, io);
-write_to!(Tls, 0);
+write_to!(Tls, 0, poll_writable);
 
 #[cfg(test)]
 mod tests {
@@ -125,6 +133,7 @@ mod tests {
     use futures::FutureExt as _;
     use rustls::{ClientConfig, ConnectionTrafficSecrets};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+    use tokio::task::unconstrained;
     use tokio_rustls::{TlsAcceptor, TlsConnector, client};
 
     use super::*;
@@ -149,6 +158,28 @@ mod tests {
         let mut reading = pin!(server.read_exact(&mut all));
         assert!(reading.as_mut().now_or_never().is_none(), "it has read everything in one turn");
         assert_eq!(reading.await.unwrap(), 200_000);
+    }
+
+    #[tokio::test]
+    async fn key_updates_of_a_client_that_does_not_read_pile_up_no_answers() {
+        let (mut client, mut server) = connected().await;
+        let bytes = vec![0; 64 << 10];
+        while pin!(unconstrained(server.write(&bytes))).now_or_never().is_some() {}
+        let waiting = |server: &mut Tls<_>| server.0.get_mut().1.process_new_packets().unwrap().tls_bytes_to_write();
+        let before = waiting(&mut server);
+        for _ in 0..100 {
+            client.get_mut().1.refresh_traffic_keys().unwrap();
+            client.write_u8(1).await.unwrap();
+            client.flush().await.unwrap();
+            assert_eq!(server.read_u8().await.unwrap(), 1);
+            assert!(server.write(b"x").now_or_never().is_none());
+            assert!(server.write_vectored(&[IoSlice::new(b"x")]).now_or_never().is_none());
+        }
+        assert_eq!(waiting(&mut server), before);
+        let mut all = vec![];
+        let writing = async { server.write_u8(7).await.and(server.shutdown().await) };
+        tokio::try_join!(writing, client.read_to_end(&mut all)).unwrap();
+        assert_eq!(all.last(), Some(&7));
     }
 
     #[tokio::test]
