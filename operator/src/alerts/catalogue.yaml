@@ -965,7 +965,7 @@ alerts:
   meaning: >-
     A Secret that listeners[].tls names is missing or cannot be parsed, its key does not belong to its certificate, or its new
     certificate has expired. Brokers go on with what they loaded before. They have it in memory only. Or the certificate in
-    use has expired, or a revocation list of clients has ended or has a wrong signature.
+    use has expired, or a revocation list of clients has ended or has a wrong signature, or an authority has none or several.
   steps:
   - read the reason with `kubectl -n NAMESPACE get mqttcluster CLUSTER -o jsonpath='{.status.conditions[?(@.type=="TlsReady")].message}'`
   - correct the Secret that it names; brokers use it within about a minute

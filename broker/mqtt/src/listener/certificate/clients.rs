@@ -1,7 +1,7 @@
 //! The certificates of connected clients, which are verified again when the authorities or revocation lists change.
 //!
 //! The thread that reads the files verifies them, so thousands of signatures delay no task. Invariant: a revocation list that
-//! is outdated, forged or missing refuses no client that is connected.
+//! is forged or missing refuses no client that is connected, and one that is outdated none that it does not name.
 
 use std::sync::{Arc, OnceLock, Weak};
 

@@ -302,7 +302,8 @@ impl Files {
         let fingerprint = fingerprint.as_ref().iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
         let key = PrivateKeyDer::from_pem_slice(&self.key);
         let key = key.map_err(|source| Problem::Pem { file: key_file, source })?;
-        let trust = Trust::new(self.verifier(client_auth)?, &self.client_ca, &self.revoked);
+        let (verifier, lists) = self.verifier(client_auth)?;
+        let trust = Trust::new(verifier, &self.client_ca, &self.revoked);
         let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_protocol_versions(&[&TLS13, &TLS12])?
             .with_client_cert_verifier(Arc::clone(&trust.verifier))
@@ -315,30 +316,29 @@ impl Files {
             // A resumed session is not verified again, so that one with a revoked certificate would go on.
             config.send_tls13_tickets = 0;
         }
-        let lists = Lists::examine(&self.revoked, &self.client_ca);
         Ok(Material { files: self, trust, lists, config: Arc::new(config), own, fingerprint, own_end, not_after })
     }
 
-    fn verifier(&self, client_auth: ClientAuth) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
+    fn verifier(&self, client_auth: ClientAuth) -> Result<(Arc<dyn ClientCertVerifier>, Lists), Problem> {
         if client_auth == ClientAuth::None {
-            return Ok(WebPkiClientVerifier::no_client_auth());
+            return Ok((WebPkiClientVerifier::no_client_auth(), Lists::default()));
         }
-        let mut roots = RootCertStore::empty();
-        for authority in parse(&self.client_ca, names::CLIENT_CA)? {
-            roots.add(authority)?;
-        }
-        let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()));
+        let authorities: Vec<CertificateDer<'static>> = parse(&self.client_ca, names::CLIENT_CA)?;
         let revoked: Vec<CertificateRevocationListDer<'static>> = parse(&self.revoked, names::CLIENT_CRL)?;
-        if !revoked.is_empty() {
-            builder = builder.with_crls(revoked).only_check_end_entity_revocation().enforce_revocation_expiration();
-        } else if !self.revoked.trim_ascii().is_empty() {
+        if revoked.is_empty() && !self.revoked.trim_ascii().is_empty() {
             // A list in DER format, for example. To ignore it would admit the certificates that it revokes.
             return Err(Problem::NoList);
         }
+        let (lists, mut roots) = (Lists::examine(&revoked, &authorities), RootCertStore::empty());
+        for authority in authorities {
+            roots.add(authority)?;
+        }
+        let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()));
         if client_auth == ClientAuth::Optional {
             builder = builder.allow_unauthenticated();
         }
-        Ok(Arc::new(ShortChains(builder.build()?)))
+        let verifier = if revoked.is_empty() { builder.build()? } else { lists.verifier(builder, revoked)? };
+        Ok((Arc::new(ShortChains(verifier)), lists))
     }
 }
 

@@ -26,12 +26,23 @@ impl Authority {
     }
 
     fn named(name: &str) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let (key, params) = (KeyPair::generate().unwrap(), Self::params(name));
+        let pem = params.self_signed(&key).unwrap().pem();
+        Self { issuer: Issuer::new(params, key), pem }
+    }
+
+    fn params(name: &str) -> CertificateParams {
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let pem = params.self_signed(&key).unwrap().pem();
+        params
+    }
+
+    fn intermediate(&self, serial: u64) -> Self {
+        let (key, mut params) = (KeyPair::generate().unwrap(), Self::params("intermediate"));
+        params.serial_number = Some(SerialNumber::from(serial));
+        let pem = params.signed_by(&key, &self.issuer).unwrap().pem();
         Self { issuer: Issuer::new(params, key), pem }
     }
 
@@ -46,9 +57,13 @@ impl Authority {
 
     /// Returns a revocation list that ends at the beginning of this year.
     fn revoking(&self, serial: u64, year: i32) -> String {
+        self.revoking_during(serial, 2020..year)
+    }
+
+    fn revoking_during(&self, serial: u64, years: std::ops::Range<i32>) -> String {
         let list = CertificateRevocationListParams {
-            this_update: date_time_ymd(2020, 1, 1),
-            next_update: date_time_ymd(year, 1, 1),
+            this_update: date_time_ymd(years.start, 1, 1),
+            next_update: date_time_ymd(years.end, 1, 1),
             crl_number: SerialNumber::from(1),
             issuing_distribution_point: None,
             revoked_certs: vec![RevokedCertParams {
@@ -315,4 +330,86 @@ fn connected_clients_are_refused_by_new_files_and_by_no_broken_one() {
     drop((clients, late));
     listener.verify_clients();
     assert_eq!(listener.0.clients.count(), 0);
+}
+
+/// A listener that demands certificates, whose own one is of `root`.
+struct Strict {
+    root: Authority,
+    folder: TempDir,
+    listener: Certificate,
+}
+
+impl Strict {
+    /// It trusts `root` and these other authorities.
+    fn new(others: &str) -> Self {
+        let (root, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+        root.write(&folder, 2999);
+        std::fs::write(folder.path().join(names::CLIENT_CA), format!("{}{others}", root.pem)).unwrap();
+        let listener = open(&folder, ClientAuth::Required);
+        Self { root, folder, listener }
+    }
+
+    fn load(&self, lists: &[String]) {
+        std::fs::write(self.folder.path().join(names::CLIENT_CRL), lists.concat()).unwrap();
+        self.listener.reload();
+    }
+
+    /// Returns whether it admits a client that presents a new certificate of `issuer`, and that of `issuer` itself.
+    async fn admits(&self, issuer: &Authority, serial: u64) -> bool {
+        let mut client = ClientConfig::clone(&self.root.client(None));
+        client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(chain_of(issuer, serial)));
+        connect(&self.listener, &Arc::new(client)).await.is_ok()
+    }
+}
+
+fn chain_of(issuer: &Authority, serial: u64) -> CertifiedKey {
+    let (own, key) = issuer.issue(serial, 2999);
+    let chain = parse((own + &issuer.pem).as_bytes(), "chain").unwrap();
+    CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(), &default_provider()).unwrap()
+}
+
+#[tokio::test]
+async fn a_revoked_intermediate_admits_no_client_and_keeps_none() {
+    for keeps_its_list in [true, false] {
+        let it = Strict::new("");
+        let intermediate = it.root.intermediate(REVOKED);
+        let (own_list, revocation) = (intermediate.revoking(99, 2999), it.root.revoking(REVOKED, 2999));
+        let [other, ended] = [2999, 2021].map(|year| it.root.revoking(99, year));
+        for (what, of_root) in [("no list", String::new()), ("it has ended", ended), ("another serial number", other)] {
+            it.load(&[of_root, own_list.clone()]);
+            assert!(it.admits(&intermediate, 1).await && !it.admits(&intermediate, 99).await, "{what}");
+        }
+        let _connected = it.listener.track(&chain_of(&intermediate, 1).cert, &it.listener.material(None).unwrap());
+        it.load(&[revocation, if keeps_its_list { own_list } else { String::new() }]);
+        assert!(!it.admits(&intermediate, 1).await && it.admits(&it.root, 1).await);
+        assert_eq!((it.listener.verify_clients(), it.listener.status().problem.as_str()), (1, ""));
+    }
+}
+
+#[tokio::test]
+async fn the_newest_list_of_an_authority_counts_and_an_older_one_is_a_problem() {
+    let it = Strict::new("");
+    let (old, new) = (it.root.revoking_during(1, 2020..2999), it.root.revoking_during(REVOKED, 2021..2999));
+    for (lists, is_problem) in [([&old, &new], true), ([&new, &old], true), ([&new, &new], false)] {
+        it.load(&lists.map(String::clone));
+        assert!(it.admits(&it.root, 1).await && !it.admits(&it.root, REVOKED).await);
+        assert_eq!(it.listener.status().problem.contains("several revocation lists"), is_problem);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_refused_because_its_authority_has_no_list_is_a_problem() {
+    let other = Authority::named("other");
+    let it = Strict::new(&other.pem);
+    it.load(&[it.root.revoking(REVOKED, 2999)]);
+    assert!(!it.admits(&Authority::named("stranger"), 1).await && !it.admits(&Authority::named("other"), 1).await);
+    assert_eq!(it.listener.status().problem, "", "these are of no trusted authority");
+    assert!(!it.admits(&other, 1).await);
+    assert!(it.listener.status().problem.contains("has no revocation list"), "{:?}", it.listener.status());
+    tokio::time::advance(Duration::from_hours(1)).await;
+    assert_eq!(it.listener.status().problem, "");
+    assert!(!it.admits(&other, 1).await);
+    it.load(&[it.root.revoking(REVOKED, 2999), other.revoking(REVOKED, 2999)]);
+    assert!(it.admits(&other, 1).await);
+    assert_eq!(it.listener.status().problem, "");
 }
