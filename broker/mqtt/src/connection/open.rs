@@ -387,7 +387,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             // The next turn looks at the rules.
             Wake::Stream(Progress::Written) | Wake::Timer | Wake::Rules | Wake::Admitted => {}
             Wake::Stream(Progress::Ended) => return Err(Ending::silent(Closed::Lost, "stream ended")),
-            Wake::Event(Some(event)) => return self.on_event(event),
+            // The rights may have ended before the event came.
+            Wake::Event(Some(event)) => return self.check_rights().and_then(|()| self.on_event(event)),
             Wake::Event(None) => {
                 let code = ReasonCode::ServerShuttingDown;
                 return Err(Ending::told(Closed::Drain, code, "node closed the session's event channel"));

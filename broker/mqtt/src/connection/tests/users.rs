@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{connect, publish, subscribe, text};
 use super::counts::Count;
+use super::deliver::to_topic;
 use super::fake::Call;
 use super::{Bench, SECOND, V5, limits};
 use crate::connection::{Closed, Limits, Rejected};
@@ -169,6 +170,19 @@ async fn a_client_with_many_buffered_packets_loses_its_rights_at_its_next_turn()
     bench.rules.remove_user("ann");
     client.expect_end(ReasonCode::NotAuthorized).await;
     assert_eq!(published(&bench), before);
+}
+
+/// The connection wakes for both at once, and looks at them in a random order.
+#[tokio::test(start_paused = true)]
+async fn a_message_that_comes_right_after_the_end_of_a_user_is_not_delivered() {
+    for _ in 0..32 {
+        let bench = Bench::new();
+        let mut client = bench.connect_with(ann("c")).await;
+        client.expect_silence(SECOND).await;
+        bench.rules.remove_user("ann");
+        bench.fake.tell(to_topic("t", 1)).await;
+        client.expect_end(ReasonCode::NotAuthorized).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
