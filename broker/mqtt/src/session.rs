@@ -95,6 +95,8 @@ pub struct Delivery {
     pub packet_id: Option<PacketId>,
     /// DUP flag: the message was sent before.
     pub dup: bool,
+    /// The message is of a shared subscription, so `dup` may be about a delivery to another client.
+    pub is_shared: bool,
     /// The message as the client receives it; its expiry is what was left at `since`. Other receivers may share it.
     pub message: Arc<Message>,
     /// Identifiers of the matching subscriptions.
@@ -111,7 +113,7 @@ impl Delivery {
     pub fn new(message: impl Into<Arc<Message>>, subscription_identifiers: Vec<u32>) -> Self {
         let message: Arc<Message> = message.into();
         let since = message.properties.message_expiry_interval.map(|_| Instant::now());
-        Self { packet_id: None, dup: false, message, subscription_identifiers, since, room: None }
+        Self { packet_id: None, dup: false, is_shared: false, message, subscription_identifiers, since, room: None }
     }
 }
 

@@ -189,7 +189,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Queues a PUBLISH. A message that the client cannot or may not receive is dropped and counted.
     fn deliver(&mut self, delivery: Delivery) {
         // Its room in the queue is free when this function returns.
-        let Delivery { packet_id, dup, message, subscription_identifiers, since, room: _room } = delivery;
+        let Delivery { packet_id, dup, is_shared, message, subscription_identifiers, since, room: _room } = delivery;
         let qos = message.qos;
         let begun = packet_id.filter(|_| dup && qos == QoS::ExactlyOnce);
         if self.checks_deliveries && !self.principal.may_receive(&self.client_id, &message.topic) {
@@ -204,8 +204,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let mut properties = Cow::Borrowed(&message.properties);
         let has_expired =
             since.is_some_and(|since| age(&mut properties.to_mut().message_expiry_interval, since.elapsed()));
-        // A message that may have been sent before is sent again in any case ([MQTT-4.3.3-7]).
-        if has_expired && !dup {
+        // A message that this session may have got before is sent again in any case ([MQTT-4.3.3-7]).
+        if has_expired && (!dup || is_shared) {
             self.context.observer().dropped_expired(qos);
             return self.acknowledge(packet_id);
         }

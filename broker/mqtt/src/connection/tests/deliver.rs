@@ -109,10 +109,11 @@ async fn time_that_a_message_waits_for_its_client_counts_towards_its_expiry_3_3_
     let mut request = connect(V5);
     request.properties.receive_maximum = Some(1);
     let mut client = bench.connect_with(request).await;
-    for (packet, expiry, dup) in [(1, 3, false), (2, 3, false), (3, 10, false), (4, 3, true)] {
+    for (packet, expiry, dup) in [(1, 3, false), (2, 3, false), (5, 3, true), (3, 10, false), (4, 3, true)] {
         let mut message = Arc::unwrap_or_clone(delivery(QoS::AtLeastOnce, None, 0).message);
         message.properties.message_expiry_interval = Some(expiry);
-        let told = Delivery { packet_id: Some(id(packet)), dup, ..Delivery::new(message, Vec::new()) };
+        let told =
+            Delivery { packet_id: Some(id(packet)), dup, is_shared: packet == 5, ..Delivery::new(message, Vec::new()) };
         bench.fake.tell(Event::Deliver(Box::new(told))).await;
     }
     assert_eq!(expiring(&mut client).await, (Some(id(1)), Some(3)));
@@ -121,8 +122,9 @@ async fn time_that_a_message_waits_for_its_client_counts_towards_its_expiry_3_3_
     assert_eq!(expiring(&mut client).await, (Some(id(3)), Some(6)));
     client.send(Packet::PubAck(Ack::success(id(3)))).await;
     assert_eq!(expiring(&mut client).await, (Some(id(4)), Some(0)), "it may have been sent before");
-    assert_eq!(bench.fake.calls(), [2, 1, 3].map(|packet| Call::Acknowledge(id(packet))));
-    assert_eq!(bench.counts.all(), [Count::Opened, Count::Expired(QoS::AtLeastOnce)]);
+    assert_eq!(bench.fake.calls(), [2, 5, 1, 3].map(|packet| Call::Acknowledge(id(packet))));
+    let expired = || Count::Expired(QoS::AtLeastOnce);
+    assert_eq!(bench.counts.all(), [Count::Opened, expired(), expired()]);
 }
 
 #[tokio::test(start_paused = true)]

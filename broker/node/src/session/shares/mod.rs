@@ -183,10 +183,13 @@ impl Shares {
                 return Err(Full);
             }
             let Some(packet) = self.free_packet() else { continue };
-            let Some(event) = delivery(packet, item) else {
+            let Some(mut event) = delivery(packet, item) else {
                 unreadable.push(item.sequence);
                 continue;
             };
+            if let Event::Deliver(delivery) = &mut event {
+                delivery.is_shared = true;
+            }
             let (share, number) = (self.hold(&messages.share), messages.number);
             self.unacknowledged.insert(packet, SharedMessage { share, number, sequence: item.sequence });
             events.push(event);
