@@ -13,6 +13,8 @@ use tokio::time::{Instant, sleep};
 /// Time whose worth a bucket must hold before a packet may pass those that wait. Each turn takes a wake-up, so on a busy node the
 /// queue can be slower than the rate.
 const SURPLUS: Duration = Duration::from_millis(100);
+/// Interval at which a packet in the queue looks for such a surplus.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The unit in which a bucket counts.
 #[derive(Debug, Clone, Copy)]
@@ -66,9 +68,23 @@ impl SharedRate {
             return;
         }
         let _waiting = self.waiting.clone();
-        let _turn = self.turn.lock().await;
+        let _turn = tokio::select! {
+            biased;
+            turn = self.turn.lock() => turn,
+            () = self.take_surplus(size) => return,
+        };
         while let Err(wait) = self.take_above(Duration::ZERO, size, Instant::now()) {
             sleep(wait).await;
+        }
+    }
+
+    /// Takes a packet once the bucket holds more than its queue takes out of it.
+    async fn take_surplus(&self, size: usize) {
+        loop {
+            sleep(LOOK_INTERVAL).await;
+            if self.take_above(SURPLUS, size, Instant::now()).is_ok() {
+                return;
+            }
         }
     }
 

@@ -198,6 +198,17 @@ async fn publishes_pass_a_queue_that_is_slower_than_its_rate() {
     assert!(slow.is_paused(), "the bucket is empty again");
 }
 
+/// The connections of a crowd run once in a round of all of them.
+#[tokio::test(start_paused = true)]
+async fn a_publish_that_has_joined_such_a_queue_leaves_it_too() {
+    let bench = limited(Rates { bytes_per_listener: NonZeroU32::new(100), ..Rates::default() });
+    let [mut first, mut slow, mut behind] = [(); 3].map(|()| Pace::new(&bench.context, "", PEER, None).unwrap());
+    assert!(first.admits_publish(1000) && !slow.admits_publish(1));
+    slow.resume();
+    assert!(!behind.admits_publish(1));
+    tokio::time::timeout(2 * SECOND, Pace::admission(Some(&mut behind))).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_publish_that_stops_waiting_leaves_its_turn_to_the_next_one() {
     let bench = limited(Rates { bytes_per_listener: NonZeroU32::new(100), ..Rates::default() });
