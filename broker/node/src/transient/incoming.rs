@@ -38,10 +38,16 @@ type Received = HashMap<NodeId, BTreeMap<NodeEpoch, u64>>;
 struct Streams {
     /// Number of the last stream, in the order of the hellos.
     accepted: u64,
-    /// Number of the newest stream that has brought a QoS 0 message.
+    /// Number of the newest stream that has brought a message.
     delivering: u64,
     /// Time of the last frame after a hello; `None` before the first.
     heard: Option<Instant>,
+}
+
+impl Streams {
+    fn note_delivering(&mut self, stream: u64) {
+        self.delivering = self.delivering.max(stream);
+    }
 }
 
 /// State of the accepted streams within one epoch of this node.
@@ -205,6 +211,8 @@ impl Incoming {
                 ToTransient::Hello { .. } => return Err(Status::invalid_argument("a second hello")),
                 ToTransient::Message(numbered) => {
                     let number = numbered.number;
+                    // A subscriber at QoS 0 gets it too, and no older message of a former stream may follow it.
+                    streams.lock().note_delivering(stream);
                     let matched = intake.handle(|| self.receive(node, epoch, *numbered, over)).await?;
                     answer(&out, &FromTransient::Receipt { number, matched })?;
                 }
@@ -267,7 +275,7 @@ impl Incoming {
         if stream < streams.delivering {
             return Err(Status::cancelled("a later stream has replaced this one"));
         }
-        streams.delivering = stream;
+        streams.note_delivering(stream);
         (self.deliver)(message);
         Ok(())
     }

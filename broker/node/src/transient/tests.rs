@@ -246,23 +246,31 @@ async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_n
 
 #[tokio::test]
 async fn a_qos_0_message_of_a_former_stream_does_not_follow_one_of_the_next_stream() {
+    publish_on_two_streams(|_, message| ToTransient::Qos0(message));
+    publish_on_two_streams(|number, message| ToTransient::Message(Box::new(Numbered { number, message })));
+}
+
+/// The later stream has the frames that `later` makes of the number of a message and of that message.
+fn publish_on_two_streams(later: fn(u64, Publication) -> ToTransient) {
     let (delivered, mut topics) = mpsc::unbounded_channel();
     let deliver = move |publication: Publication| u32::from(delivered.send(publication.topic.into_string()).is_ok());
     let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(deliver), || ());
-    let open = || {
+    let open = |to_frame: fn(u64, Publication) -> ToTransient| {
         let ((requests, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let send = move |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
         send(ToTransient::Hello { node: NodeId::new(2), epoch: NodeEpoch::new(1) });
-        let mut serving = incoming.clone().serve(UnboundedReceiverStream::new(frames), out).boxed();
+        let (mut serving, mut number) = (incoming.clone().serve(UnboundedReceiverStream::new(frames), out).boxed(), 0);
         assert!((&mut serving).now_or_never().is_none());
         // Returns whether the stream is still open.
         let publish = move |topic: &str| {
-            send(ToTransient::Qos0(message::of_broker(message::text(topic), "1".into())));
+            number += 1;
+            send(to_frame(number, message::of_broker(message::text(topic), "1".into())));
             (&mut serving).now_or_never().is_none()
         };
         (publish, answers)
     };
-    let ((mut former, _former_answers), (mut next, _next_answers)) = (open(), open());
+    let ((mut former, _former_answers), (mut next, _next_answers)) =
+        (open(|_, message| ToTransient::Qos0(message)), open(later));
     assert_eq!([former("1"), next("3"), former("2"), next("4")], [true, true, false, true]);
     assert_eq!(std::iter::from_fn(|| topics.try_recv().ok()).collect::<Vec<_>>(), ["1", "3", "4"]);
 }
