@@ -2,6 +2,7 @@
 //! them.
 
 use std::collections::BTreeMap;
+use std::ops::DerefMut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -46,6 +47,12 @@ fn restore<T>(
     let rows = rows.map_while(|row| row.map_err(|error| failure = Some(error)).ok());
     let state = restore(&mut rows.map(|(key, value)| (key.to_vec(), value.to_vec())));
     failure.map_or_else(|| state.map_err(unreadable), Err)
+}
+
+/// Replaces a state. The former one is freed after the lock is released, since that can take long and tasks block on the lock.
+fn replace<T>(mut locked: impl DerefMut<Target = T>, state: T) {
+    let former = std::mem::replace(&mut *locked, state);
+    drop((locked, former));
 }
 
 fn unreadable(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
@@ -148,7 +155,7 @@ impl StateMachine for ShardMachine {
         let state = restore(&mut but_bodies, |rows| shard::ShardState::restore(rows))?;
         check_level(&state)?;
         self.row_bytes = state.row_bytes();
-        *self.replica.state.lock() = state;
+        replace(self.replica.state.lock(), state);
         self.on_readable();
         Ok(())
     }
@@ -224,7 +231,7 @@ impl StateMachine for MetaMachine {
 
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         let state = restore(rows, |rows| meta::MetaState::restore(rows))?;
-        *self.replica.state.write() = state;
+        replace(self.replica.state.write(), state);
         self.has_changed = true;
         self.on_readable();
         Ok(())
@@ -308,7 +315,7 @@ impl StateMachine for RetainedMachine {
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         let state = restore(rows, |rows| retained::RetainedState::restore(self.0.limit, rows))?;
         self.0.follow(state.time(), state.can_expire());
-        *self.0.state.write() = state;
+        replace(self.0.state.write(), state);
         Ok(())
     }
 }
@@ -417,5 +424,18 @@ mod tests {
             assert!(machine.apply(1, &newer, &mut rows).is_err());
             assert!(rows.is_empty());
         }
+    }
+
+    #[test]
+    fn a_state_that_is_replaced_is_freed_without_its_lock() {
+        static LOCK: Mutex<Option<Freed>> = Mutex::new(None);
+        struct Freed;
+        impl Drop for Freed {
+            fn drop(&mut self) {
+                assert!(!LOCK.is_locked());
+            }
+        }
+        *LOCK.lock() = Some(Freed);
+        replace(LOCK.lock(), None);
     }
 }

@@ -113,7 +113,7 @@ struct State {
 
 /// Filters of the other node, each with its highest QoS.
 #[derive(Default)]
-struct View {
+pub(super) struct View {
     tree: Tree<(), QoS>,
     /// Number of those above QoS 0.
     above_qos0: usize,
@@ -271,17 +271,17 @@ impl Outgoing {
     }
 
     /// Drops the filters and resolves the kept messages if the other node's sessions are gone: the node was removed, or the
-    /// epoch that it has named is over.
-    pub(super) fn forget_if_gone(&self, member: &Member) {
+    /// epoch that it has named is over. Returns the filters, which the caller drops outside the locks that publishes wait for.
+    pub(super) fn forget_if_gone(&self, member: &Member) -> Option<View> {
         // One lock for the check and the change, or the first frame of the node's next epoch could come in between.
         let mut state = self.state.lock();
-        if member.removed || state.epochs.theirs.is_some_and(|theirs| member.ended >= Some(theirs)) {
+        let is_gone = member.removed || state.epochs.theirs.is_some_and(|theirs| member.ended >= Some(theirs));
+        is_gone.then(|| {
             let former = std::mem::take(&mut *self.filters.write());
             state.begin(Epochs::default());
             state.link = None;
-            // In this order, because publishes wait for the lock.
-            drop((state, former));
-        }
+            former
+        })
     }
 
     /// Keeps a stream open; cancelled when this node's epoch ends.
