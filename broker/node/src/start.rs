@@ -31,13 +31,14 @@ use crate::membership::{FormatLevel, Identity, Membership};
 use crate::network::Network;
 use crate::node::Node;
 use crate::observer::Observer;
+use crate::publish::read_index::Rounds;
 use crate::publish::{Broadcasts, Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered, WillWait};
 use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
 use crate::tally::Tally;
 use crate::tasks::Tasks;
-use crate::transient::{BarrierRounds, Filters, Handoff, Incoming, Peers};
+use crate::transient::{Filters, Handoff, Incoming, Peers};
 use crate::usage::ClusterUsage;
 use crate::window::REQUEST_WINDOW_BYTES;
 
@@ -215,7 +216,7 @@ impl Parts {
             lease: router.lease.clone(),
             format_level: self.format_level.clone(),
             budget: self.config.mqtt.max_buffered_bytes,
-            rounds: BarrierRounds::default(),
+            rounds: Rounds::default(),
         })
     }
 
@@ -314,6 +315,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
     node.tasks.spawn_lasting("lease holder", holder.run());
     let run = node.retained.clone().run(inputs.writes, node.tasks.shutdown().clone());
     node.tasks.spawn_lasting("retained writer", run);
+    node.tasks.spawn_lasting("retained read indexes", node.retained.clone().run_rounds());
     let sweep = node.tasks.shutdown().clone().run_until_cancelled_owned(node.filters.clone().sweep());
     node.tasks.spawn_lasting("filter sweeper", async move { _ = sweep.await });
     let (router, replicas) = (node.router.clone(), node.replicas.clone());

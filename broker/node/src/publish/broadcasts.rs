@@ -17,16 +17,15 @@ use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
+use super::by_user::{ByUser, UserSlot};
 use crate::state::ShardReplica;
 
 /// Subscriptions from which on a message is a broadcast.
 const AUDIENCE_MIN: Knob<u32> = Knob::new(64, 1);
-/// Deliveries that the unanswered broadcasts of a node may cause.
+/// Deliveries that the unanswered broadcasts of a user on a node may cause.
 const WINDOW: Knob<u32> = Knob::new(16_384, 8);
 /// Broadcasts that fit into the window however many sessions they reach. Those that travel together share entries and TCP segments.
 const BROADCASTS_MIN: u32 = 8;
-/// Number of windows for users. Users whose names have the same hash share one.
-const USER_WINDOWS: usize = 256;
 /// Longest time for which a broadcast takes room. One that waits for a receiver that is down must not stop the others.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Estimated time that the leader of a shard and its link take for a delivery at QoS 0.
@@ -41,10 +40,11 @@ const FILTER_BYTES: usize = 16 << 10;
 pub(crate) struct Broadcasts {
     /// Filters that many sessions have, with the number of those in each shard.
     audiences: RwLock<Tree<usize, u32>>,
-    /// Has [`WINDOW`] permits. Sessions get them in the order in which they have asked.
+    /// Has room for one more broadcast than the window of a user, who may keep its permits until they time out. Sessions get permits in
+    /// the order in which they have asked.
     window: Arc<Semaphore>,
-    /// Windows of the same size, which a broadcast passes first. So the sessions of one user wait here, and not before other users.
-    user_windows: [Arc<Semaphore>; USER_WINDOWS],
+    /// Each has [`WINDOW`] permits. A broadcast passes it first.
+    user_windows: ByUser<Arc<Semaphore>>,
 }
 
 /// Room in the windows, until this value is dropped or [`PERMIT_TIMEOUT`] is over. The default takes none.
@@ -66,8 +66,9 @@ impl Permit {
 
 impl Default for Broadcasts {
     fn default() -> Self {
-        let window = || Arc::new(Semaphore::new(WINDOW.get() as usize));
-        Self { audiences: RwLock::default(), window: window(), user_windows: std::array::from_fn(|_| window()) }
+        let with = |permits: u32| Arc::new(Semaphore::new(permits as usize));
+        let window = with(WINDOW.get() + WINDOW.get() / BROADCASTS_MIN);
+        Self { audiences: RwLock::default(), window, user_windows: ByUser::new(|| with(WINDOW.get())) }
     }
 }
 
@@ -92,9 +93,8 @@ impl Broadcasts {
         }
     }
 
-    #[expect(clippy::indexing_slicing, reason = "the index is a remainder of the length")]
     fn window_of(&self, user: &str) -> &Arc<Semaphore> {
-        &self.user_windows[crc32c::crc32c(user.as_bytes()) as usize % USER_WINDOWS]
+        &self.user_windows[UserSlot::of(user)]
     }
 
     /// Charges the running task for a message that it has sent to shards at QoS 0.
@@ -205,6 +205,7 @@ mod tests {
         for waiting in &mut crowd {
             assert!(poll!(waiting).is_pending());
         }
+        let _first = broadcasts.try_admit(&news, "other").expect("one user has taken the whole window");
         let mut other = pin!(broadcasts.admit(&news, "other"));
         assert!(poll!(&mut other).is_pending());
         permits.pop();

@@ -1,6 +1,7 @@
 //! Publishing: from a message of a client, or a will, to the shards, peers and local sessions that it matches.
 
 mod broadcasts;
+mod by_user;
 pub(crate) mod message;
 mod pending_ack;
 pub(crate) mod read_index;
@@ -10,8 +11,9 @@ mod route;
 mod will;
 
 pub(crate) use broadcasts::{Broadcasts, Permit};
+pub(crate) use by_user::UserSlot;
 pub(crate) use pending_ack::PendingAck;
-pub(crate) use retained::{Pace, Reading, RetainedMessages};
+pub(crate) use retained::{Pace, Reading, RetainedMessages, Writer};
 pub(crate) use retained_queue::Job;
 pub(crate) use route::{Attempt, Fill, Router, Unrouted};
 pub(crate) use will::WillPublisher;

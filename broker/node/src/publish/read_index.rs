@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_types::GroupId;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -19,34 +19,42 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Lets readers that wait at the same time share one request. A SUBSCRIBE has a reader for each of its filters, and a request costs
-/// a round of heartbeats.
+/// a round of heartbeats. A task of the node runs the rounds, since that of a client may wait long for its turn.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(crate) struct Rounds {
+    /// Number of the last round that a reader has asked for.
+    wanted: watch::Sender<u64>,
     /// Number of the last round that has begun.
     begun: AtomicU64,
     /// Number and index of the last round that has ended.
     ended: watch::Sender<(u64, u64)>,
-    /// Locked during a round.
-    running: Mutex<()>,
 }
 
 impl Rounds {
-    /// Returns the index of a round that began after this future was first polled. Runs `round` if no other reader has done so.
+    /// Resolves to the index of a round that begins after this call.
     ///
     /// An earlier round would not do: its index may be below a write that was acknowledged before the call.
-    pub(super) async fn share(&self, round: impl Future<Output = u64>) -> u64 {
-        let too_early = self.begun.load(Ordering::SeqCst);
-        let mut ended = self.ended.subscribe();
-        // Readers do not take their index one after the other under the lock: each of them may wait long for its turn to run.
-        let _running = tokio::select! {
-            biased;
-            Ok(last) = ended.wait_for(|(number, _)| *number > too_early) => return last.1,
-            running = self.running.lock() => running,
-        };
-        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let index = round.await;
-        self.ended.send_replace((number, index));
-        index
+    pub(crate) fn next(&self) -> impl Future<Output = u64> + use<> {
+        let (number, mut ended) = (self.begun.load(Ordering::SeqCst) + 1, self.ended.subscribe());
+        self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, number.max(*wanted)) < number);
+        async move {
+            let index = ended.wait_for(|(last, _)| *last >= number).await.map(|last| last.1);
+            // An error means that the node has stopped.
+            let Ok(index) = index else { return std::future::pending().await };
+            index
+        }
+    }
+
+    /// Runs `round` whenever readers wait. Never returns.
+    pub(crate) async fn run<R: Future<Output = u64>>(&self, round: impl Fn() -> R) {
+        let mut wanted = self.wanted.subscribe();
+        for number in 1..u64::MAX {
+            // Cannot fail: `self` owns the sender.
+            drop(wanted.wait_for(|wanted| *wanted >= number).await);
+            self.begun.store(number, Ordering::SeqCst);
+            let index = round().await;
+            self.ended.send_replace((number, index));
+        }
     }
 }
 
@@ -82,6 +90,7 @@ where
 mod tests {
     use std::cell::RefCell;
     use std::future::ready;
+    use std::sync::Arc;
 
     use futures::future::{FutureExt as _, join_all};
     use tokio::time::sleep_until;
@@ -107,39 +116,38 @@ mod tests {
         assert_eq!(read(&[Some(3), Some(1000)]).await, 3);
     }
 
-    /// Starts a reader at this millisecond. Its round takes 10 ms, and its index is the time at which the round begins.
-    async fn shared(rounds: &Rounds, began: Instant, at: u64) -> u64 {
-        sleep_until(began + Duration::from_millis(at)).await;
-        let round = async {
+    /// Returns rounds that take 10 ms. The index of each is the millisecond at which it begins.
+    fn running(began: Instant) -> Arc<Rounds> {
+        let rounds = Arc::new(Rounds::default());
+        let round = move || async move {
             let index = began.elapsed().as_millis().try_into().unwrap();
             sleep(Duration::from_millis(10)).await;
             index
         };
-        rounds.share(round).await
+        let runner = rounds.clone();
+        tokio::spawn(async move { runner.run(round).await });
+        rounds
     }
 
     #[tokio::test(start_paused = true)]
     async fn readers_share_the_next_round_and_never_one_that_is_under_way() {
-        let (rounds, began) = (Rounds::default(), Instant::now());
-        let indexes = join_all([0, 1, 5, 9, 11, 12, 50].map(|at| shared(&rounds, began, at))).await;
-        assert_eq!(indexes, [0, 10, 10, 10, 20, 20, 50]);
+        let began = Instant::now();
+        let rounds = running(began);
+        let read = async |at| {
+            sleep_until(began + Duration::from_millis(at)).await;
+            rounds.next().await
+        };
+        assert_eq!(join_all([0, 1, 5, 9, 11, 12, 50, 50].map(read)).await, [0, 10, 10, 10, 20, 20, 50, 50]);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(rounds.begun.load(Ordering::SeqCst), 4, "no round runs without a reader");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reader_that_gives_up_leaves_the_round_to_the_next() {
-        let (rounds, began) = (Rounds::default(), Instant::now());
-        let impatient = timeout(Duration::from_millis(5), shared(&rounds, began, 0));
-        let (first, second) = tokio::join!(impatient, shared(&rounds, began, 1));
-        assert_eq!((first.ok(), second), (None, 5));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_reader_that_does_not_run_keeps_no_other_from_the_index_of_their_round() {
-        let rounds = Rounds::default();
-        let reader = |index| Box::pin(rounds.share(tokio::task::yield_now().map(move |()| index)));
-        let mut readers = [1, 2, 3, 4].map(reader);
-        assert!(readers.iter_mut().all(|reader| reader.now_or_never().is_none()));
-        let [first, second, _waiting, last] = readers;
-        assert_eq!((first.await, second.await, last.now_or_never()), (1, 2, Some(2)));
+    async fn a_reader_that_does_not_run_holds_up_no_other() {
+        let rounds = running(Instant::now());
+        let mut stuck = Box::pin(rounds.next());
+        assert!((&mut stuck).now_or_never().is_none());
+        sleep(Duration::from_millis(1)).await;
+        assert_eq!(timeout(Duration::from_secs(1), rounds.next()).await, Ok(10));
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use covey_core::retained::{Entry, FencingToken, Message, Outcome, Refusal, RetainedState, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Position};
-use covey_mqtt::budget::Budget;
+use covey_mqtt::budget::{Budget, Charge};
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, NodeEpoch, NodeId, OwnerEpoch};
 use futures::future::OptionFuture;
@@ -17,6 +17,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::by_user::{ByUser, UserSlot};
 use super::message::{is_empty, split_publisher, with_publisher};
 use super::read_index;
 use super::retained_queue::{Job, RetainedQueue};
@@ -49,7 +50,7 @@ pub(crate) struct Reading {
     /// Client whose own messages are left out, for No Local ([MQTT-3.8.3-3]); `None` without that option.
     not_from: Option<Arc<str>>,
     /// Shared with the other readings of a shard's leader; `None` for a transient session, which has one slice at a time.
-    pace: Option<Arc<Pace>>,
+    pace: Option<(Arc<Pace>, UserSlot)>,
     /// Log index as of which messages are read; `None` before the first slice.
     as_of: Option<u64>,
     /// Where the next slice begins; `None` before the first.
@@ -63,26 +64,32 @@ pub(crate) struct Pace {
     pub(crate) window: Budget,
     /// Locked by the reading that is next.
     turn: tokio::sync::Mutex<()>,
+    /// Locked before `turn`, so that users take turns, however many readings each has.
+    user_turns: ByUser<tokio::sync::Mutex<()>>,
 }
 
 impl Default for Pace {
     fn default() -> Self {
-        Self { window: window::window(), turn: tokio::sync::Mutex::default() }
+        Self {
+            window: window::window(),
+            turn: tokio::sync::Mutex::default(),
+            user_turns: ByUser::new(tokio::sync::Mutex::default),
+        }
     }
 }
 
 impl Pace {
     /// Waits for the turn and for room in the window.
-    async fn admit(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        let turn = self.turn.lock().await;
+    async fn admit(&self, user: UserSlot) -> [tokio::sync::MutexGuard<'_, ()>; 2] {
+        let turns = [self.user_turns[user].lock().await, self.turn.lock().await];
         self.window.relieved().await;
-        turn
+        turns
     }
 }
 
 impl Reading {
     /// Returns the reading for a subscription. `not_from` is its client id if it has No Local.
-    pub(crate) fn new(filter: Filter, not_from: Option<Arc<str>>, pace: Option<Arc<Pace>>) -> Self {
+    pub(crate) fn new(filter: Filter, not_from: Option<Arc<str>>, pace: Option<(Arc<Pace>, UserSlot)>) -> Self {
         Self { filter, not_from, pace, as_of: None, after: None }
     }
 
@@ -95,6 +102,16 @@ impl Reading {
     pub(crate) fn again(self) -> Self {
         Self { as_of: None, after: None, ..self }
     }
+}
+
+/// The connection that retains a message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Writer<'a> {
+    /// Epoch of this node in which it was accepted.
+    pub(crate) epoch: NodeEpoch,
+    pub(crate) client: &'a str,
+    pub(crate) owner: OwnerEpoch,
+    pub(crate) user: UserSlot,
 }
 
 /// Access to the retained group.
@@ -119,6 +136,8 @@ pub(crate) struct RetainedMessages {
     jobs: mpsc::UnboundedSender<Job>,
     /// Counts the writes without an outcome.
     window: Budget,
+    /// Each is half as large, so one user cannot fill `window` with writes to one topic, which leave it one at a time.
+    user_windows: ByUser<Budget>,
 }
 
 impl RetainedMessages {
@@ -131,12 +150,14 @@ impl RetainedMessages {
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<Job>) {
         let (jobs, receiver) = mpsc::unbounded_channel();
         let ((numbers, rounds, turn), window) = (Default::default(), window::window());
-        (Arc::new(Self { node, raft, replica, format_level, numbers, rounds, turn, jobs, window }), receiver)
+        let user_windows = ByUser::new(|| Budget::new(window.limit() / 2));
+        let messages = Self { node, raft, replica, format_level, numbers, rounds, turn, jobs, window, user_windows };
+        (Arc::new(messages), receiver)
     }
 
-    /// Returns the window of the writes without an outcome. Publishers wait while it is exceeded.
-    pub(crate) fn window(&self) -> &Budget {
-        &self.window
+    /// Returns a window of writes without an outcome that is exceeded: that of the user, or that of the node. A publisher waits for it.
+    pub(crate) fn full_window(&self, user: UserSlot) -> Option<Budget> {
+        [&self.user_windows[user], &self.window].into_iter().find(|window| window.is_exceeded()).cloned()
     }
 
     /// Starts an epoch: numbers begin at 1. `None` ends the present one.
@@ -144,16 +165,14 @@ impl RetainedMessages {
         *self.numbers.lock() = (epoch, 0);
     }
 
-    /// Queues a write of the connection `owner` of the client id `publisher`. `empty` tells that the payload is empty, which deletes the
+    /// Queues a write of a connection. `empty` tells that the payload is empty, which deletes the
     /// retained message. The receiver resolves to the log index and the outcome, or to an error if the epoch is over first.
     ///
     /// Writes to one topic, and those of one publisher, are committed in the order of the calls, but see
     /// [`split_by_limit`](Self::split_by_limit).
     pub(crate) fn store(
         &self,
-        epoch: NodeEpoch,
-        publisher: &str,
-        owner: OwnerEpoch,
+        Writer { epoch, client: publisher, owner, user }: Writer<'_>,
         message: &Publication,
         empty: bool,
         refusal: Refusal,
@@ -166,12 +185,12 @@ impl RetainedMessages {
         if self.format_level.is_at_least(FormatLevel::RETAINED_FENCES) {
             write.token = Some(FencingToken { key: fence_key(publisher, &message.topic), owner });
         }
-        self.queue(write, Some(publisher.into()))
+        self.queue(write, Some(publisher.into()), Some(self.user_windows[user].charge(window::size(message))))
     }
 
     /// Does the same for a will. It counts in the window of its leader, and must not keep publishers out of this one.
     pub(crate) fn store_will(&self, epoch: NodeEpoch, will: &Publication, empty: bool) -> Stored {
-        self.queue(self.write(epoch, will, empty, will.body.clone()), None)
+        self.queue(self.write(epoch, will, empty, will.body.clone()), None, None)
     }
 
     fn write(&self, epoch: NodeEpoch, message: &Publication, empty: bool, body: Bytes) -> Write {
@@ -191,9 +210,9 @@ impl RetainedMessages {
         }
     }
 
-    fn queue(&self, write: Write, publisher: Option<Box<str>>) -> Stored {
+    fn queue(&self, write: Write, publisher: Option<Box<str>>, charge: Option<Charge>) -> Stored {
         let (answer, receiver) = oneshot::channel();
-        tell(&self.jobs, Job { write, publisher, answer });
+        tell(&self.jobs, Job { write, publisher, answer, _charge: charge });
         receiver
     }
 
@@ -202,10 +221,10 @@ impl RetainedMessages {
     pub(crate) async fn read(&self, mut reading: Reading) -> (Vec<Publication>, Option<Reading>) {
         let as_of = match reading.as_of {
             Some(index) => index,
-            None => self.read_index().await,
+            None => self.rounds.next().await,
         };
         let (found, after) = loop {
-            let admitted = OptionFuture::from(reading.pace.as_deref().map(Pace::admit)).await;
+            let admitted = OptionFuture::from(reading.pace.as_ref().map(|(pace, user)| pace.admit(*user))).await;
             let turn = OptionFuture::from(admitted.is_some().then(|| self.turn.lock())).await;
             let now = self.replica.time();
             let slice = self.replica.state.read().slice(&reading.filter, reading.after.as_ref(), as_of, now);
@@ -240,15 +259,17 @@ impl RetainedMessages {
         stored.map_or_else(|| is_empty(body) != Some(true), |stored| stored > index)
     }
 
-    /// Returns a log index that is not below any write which was answered before the call, once it is applied here.
-    async fn read_index(&self) -> u64 {
-        let round = read_index::applied(
-            GroupId::RETAINED,
-            "new subscriptions get no retained messages",
-            || async { self.raft.read_index_at_leader(GroupId::RETAINED).await.ok() },
-            |index| self.raft.await_applied(GroupId::RETAINED, index),
-        );
-        self.rounds.share(round).await
+    /// Gets the log indexes as of which readings begin; one task per node. Never returns.
+    pub(crate) async fn run_rounds(self: Arc<Self>) {
+        let round = || {
+            read_index::applied(
+                GroupId::RETAINED,
+                "new subscriptions get no retained messages",
+                || async { self.raft.read_index_at_leader(GroupId::RETAINED).await.ok() },
+                |index| self.raft.await_applied(GroupId::RETAINED, index),
+            )
+        };
+        self.rounds.run(round).await;
     }
 
     /// Returns the number of retained messages and the bytes that they are charged.

@@ -10,6 +10,7 @@ use std::hash::BuildHasher as _;
 
 use covey_core::capacity::Shrink as _;
 use covey_core::retained::{MAX_WRITES, Outcome, Write};
+use covey_mqtt::budget::Charge;
 use covey_types::Knob;
 use tokio::sync::oneshot;
 
@@ -25,6 +26,8 @@ pub(crate) struct Job {
     pub(super) publisher: Option<Box<str>>,
     /// Receives the log index and the outcome.
     pub(super) answer: oneshot::Sender<(u64, Outcome)>,
+    /// Its room in the window of its user; `None` for a will.
+    pub(super) _charge: Option<Charge>,
 }
 
 /// Place in the queue. A round has at most one write for each topic.
@@ -112,7 +115,7 @@ mod tests {
                 token: None,
                 body,
             };
-            queue.push(Job { write, publisher: publisher.map(Box::from), answer: oneshot::channel().0 });
+            queue.push(Job { write, publisher: publisher.map(Box::from), answer: oneshot::channel().0, _charge: None });
         }
         let numbers = |batch: Vec<Job>| batch.iter().map(|job| job.write.number).collect();
         let batches = std::iter::from_fn(|| (!queue.is_empty()).then(|| queue.take_batch())).map(numbers).collect();

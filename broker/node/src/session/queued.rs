@@ -20,7 +20,7 @@ use super::retained_write::RetainedWrite;
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
 use crate::membership::FormatLevel;
-use crate::publish::{Attempt, Fill, PendingAck, Permit, Unrouted, message};
+use crate::publish::{Attempt, Fill, PendingAck, Permit, Unrouted, UserSlot, Writer, message};
 use crate::turn::Turn;
 
 /// Most publishes of a session whose commits overlap.
@@ -215,9 +215,9 @@ impl NodeSession {
     /// Returns `false` if the connection or the epoch ends first, and `None` if an earlier publish was dropped: no later one may be routed then.
     async fn until_admitted(&self, message: &Message, commits: &mut Commits) -> Option<bool> {
         let full_window = |fill| {
-            let of_retained =
-                Some(self.context.retained.window()).filter(|window| message.retain && window.is_exceeded());
-            of_retained.cloned().or_else(|| self.context.router.full_window_for(message, fill, self.local.epoch))
+            let user = message.retain.then(|| UserSlot::of(&self.local.principal));
+            let of_retained = user.and_then(|user| self.context.retained.full_window(user));
+            of_retained.or_else(|| self.context.router.full_window_for(message, fill, self.local.epoch))
         };
         let mut fill = Fill::of(message);
         while let Some(window) = full_window(fill) {
@@ -359,7 +359,9 @@ impl NodeSession {
             let newest = newest.map(|newest| message::publication(newest, &self.local.client));
             let stored = newest.as_ref().unwrap_or(publication);
             let (local, is_empty) = (&self.local, message.payload.is_empty());
-            self.context.retained.store(local.epoch, &local.client, local.owner, stored, is_empty, refusal)
+            let user = UserSlot::of(&local.principal);
+            let writer = Writer { epoch: local.epoch, client: &local.client, owner: local.owner, user };
+            self.context.retained.store(writer, stored, is_empty, refusal)
         })
     }
 

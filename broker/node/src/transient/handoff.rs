@@ -10,7 +10,6 @@
 //! [`Handoff::barrier`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use covey_core::meta::{Answer, Command};
@@ -19,7 +18,6 @@ use covey_peer::Pool;
 use covey_raft::{Purpose, RaftGroups};
 use covey_types::{GroupId, Knob, NodeEpoch, NodeId};
 use futures::future::{BoxFuture, OptionFuture};
-use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -58,18 +56,8 @@ pub(crate) struct Handoff {
     pub(crate) format_level: FormatLevel,
     /// Bytes that the connections of this node may hold.
     pub(crate) budget: u64,
-    pub(crate) rounds: BarrierRounds,
-}
-
-/// Barriers that wait at the same time share one ReadIndex round. A task of the node runs it, since that of a client may wait long
-/// for its turn.
-#[derive(Debug, Default)]
-pub(crate) struct BarrierRounds {
-    wanted: Notify,
-    /// Number of the last round that has begun.
-    begun: AtomicU64,
-    /// Number of the last round that has ended.
-    ended: watch::Sender<u64>,
+    /// ReadIndex rounds of the barriers.
+    pub(crate) rounds: read_index::Rounds,
 }
 
 /// Limits the rate of the log lines about hints.
@@ -103,12 +91,11 @@ impl Handoff {
         if self.lease.throughout(epoch, || self.peers.is_empty() || !has_receivers()) == Some(true) {
             return None.into();
         }
-        let (too_early, mut ended) = (self.rounds.begun.load(Ordering::SeqCst), self.rounds.ended.subscribe());
-        self.rounds.wanted.notify_one();
+        let round = self.rounds.next();
         let passed: BoxFuture<'_, ()> = Box::pin(async move {
             tokio::select! {
                 biased;
-                _ = ended.wait_for(|number| *number > too_early) => {}
+                _ = round => {}
                 () = self.lease.until_over(epoch) => {}
             }
         });
@@ -116,10 +103,8 @@ impl Handoff {
     }
 
     async fn run_rounds(self: Arc<Self>) {
-        loop {
-            self.rounds.wanted.notified().await;
-            let number = self.rounds.begun.fetch_add(1, Ordering::SeqCst) + 1;
-            read_index::applied(
+        let round = || async {
+            let index = read_index::applied(
                 GroupId::META,
                 "CONNECTs, wills and retained messages wait",
                 || async { self.raft.read_index_at_leader(GroupId::META).await.ok() },
@@ -127,8 +112,9 @@ impl Handoff {
             )
             .await;
             self.peers.announce_hints();
-            self.rounds.ended.send_replace(number);
-        }
+            index
+        };
+        self.rounds.run(round).await;
     }
 
     /// Stores one hint at a time, while messages wait for an unreachable node.

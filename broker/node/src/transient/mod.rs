@@ -20,7 +20,7 @@ mod tests;
 mod wire;
 
 pub(super) use filters::Filters;
-pub(super) use handoff::{Barrier, BarrierRounds, Handoff};
+pub(super) use handoff::{Barrier, Handoff};
 pub(super) use incoming::Incoming;
 pub(super) use outgoing::{Outgoing, PeerDialer, PeerReceipt, Stream};
 pub(super) use peers::Peers;

@@ -7,6 +7,7 @@ mod broadcasts;
 mod busy;
 mod client;
 mod failover;
+mod fairness;
 mod flow;
 mod formation;
 mod full_queue;

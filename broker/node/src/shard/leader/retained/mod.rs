@@ -31,7 +31,7 @@ use self::allowance::Allowance;
 use self::unsubscribes::Unsubscribes;
 use super::batch::Waiter;
 use super::{Leader, Term};
-use crate::publish::{Pace, Reading};
+use crate::publish::{Pace, Reading, UserSlot};
 
 /// SUBSCRIBEs that may wait for the messages of one filter. Further ones get no copies of their own.
 const MAX_PASSES: u16 = 1000;
@@ -344,7 +344,7 @@ impl Leader {
                 continue;
             };
             let client = Arc::<str>::clone(shared.get_or_insert_with(|| (*profile.client).into()));
-            let pace = Some(term.readings.pace.clone());
+            let pace = Some((term.readings.pace.clone(), UserSlot::of(&profile.principal)));
             let mut reading = Reading::new(parsed, options.no_local.then(|| client.clone()), pace);
             // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
             let wants_all = is_asked || term.readings.unsubscribes.has_any(profile.owner);
