@@ -17,7 +17,7 @@ use covey_core::shard::Will;
 use covey_core::topic::Name;
 use covey_mqtt::session::Message;
 use covey_raft::RaftGroups;
-use covey_types::{GroupId, ShardId};
+use covey_types::{GroupId, NodeId, ShardId};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -167,6 +167,13 @@ impl ClusterUsage {
     /// Returns whether this node may add messages or sessions to a shard.
     pub(crate) fn has_space_in(&self, shard: ShardId) -> bool {
         !self.is_short() || !(self.is_nearly_full.load(Ordering::Relaxed) || self.others.read().of(shard).is_full)
+    }
+
+    /// Returns whether this node, as the leader of a shard, may add to it for a client of `holder`. Other data on its volume refuses only
+    /// its own clients.
+    pub(crate) fn has_space_for_client(&self, shard: ShardId, holder: Option<NodeId>) -> bool {
+        let is_full = || self.others.read().of(shard).is_full || self.cause.lock().is_queues(clock::now());
+        self.has_space_in(shard) || (holder.is_some_and(|holder| holder != self.raft.node()) && !is_full())
     }
 
     /// Returns whether there is space for all that a publish would store. An empty retained message makes room, but its copies

@@ -9,7 +9,7 @@ use covey_types::{GroupId, ShardId};
 use tokio::time::timeout;
 
 use crate::bounds::clients_of;
-use crate::one_shard::{disconnect, publish, single_node, subscribe, take, totals, until_queued};
+use crate::one_shard::{self, SHARD, disconnect, publish, single_node, subscribe, take, totals, until_queued};
 use crate::test_cluster::{TestCluster, filter, message, request, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,6 +47,20 @@ async fn wills_take_a_part_of_the_reserve_and_then_reach_no_queue() {
     cluster.node(0).set_shortfall(0);
     die().await;
     until_queued(&cluster, 17).await;
+}
+
+/// The queue is short, and has refused no message: publishes are refused before they reach it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_messages_leave_a_volume_that_is_nearly_full() {
+    let cluster = single_node().await;
+    let offline = cluster.admitted(0, "offline").await;
+    subscribe(&offline.session, filter("jobs")).await;
+    disconnect(&offline.session).await;
+    let mut expiring = message("jobs", "1");
+    expiring.properties.message_expiry_interval = Some(1);
+    publish(&cluster.admitted(0, "publisher").await.session, expiring).await;
+    cluster.node(0).set_shortfall(1);
+    until("the message has expired", || cluster.counts.expired.load(Ordering::Relaxed) == 1).await;
 }
 
 /// Returns five nodes with an offline session in shard 0 (nodes 0 to 2) and in shard 2 (nodes 2 to 4). Their topics are `0` and `2`,
@@ -101,4 +115,16 @@ async fn a_volume_that_other_data_has_filled_or_whose_node_is_down_does_not_stop
     until_room(&cluster, (0, 50_000), 4, [false, true]).await;
     cluster.stop(0).await;
     until_room(&cluster, (1, 0), 4, [true, true]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_data_on_the_volume_of_a_leader_stops_no_session_of_another_node() {
+    let cluster = one_shard::cluster(|_| ()).await;
+    cluster.lead(SHARD, 0).await;
+    let publisher = cluster.admit(1, request("publisher", 0)).await;
+    publish(&publisher.session, Message { retain: true, ..message("state", "on") }).await;
+    cluster.node(0).set_shortfall(1 << 20);
+    let mut worker = cluster.admit(1, request("worker", 600)).await;
+    subscribe(&worker.session, filter("state")).await;
+    assert_eq!(take(&mut worker).await, "on");
 }

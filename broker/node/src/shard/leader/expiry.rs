@@ -73,7 +73,7 @@ impl<'a> Offline<'a> {
         }
     }
 
-    /// Returns whether the inbox is half full, has refused a message or takes memory or a quota that `is_short`.
+    /// Returns whether the inbox is half full, has refused a message or takes memory, disk space or a quota that `is_short`.
     fn needs_room(self, is_short: bool) -> bool {
         let (inbox, limits) = self.inbox();
         let is_half_full = inbox.len() >= limits.messages as usize / 2 || inbox.bytes() >= limits.bytes / 2;
@@ -93,27 +93,30 @@ struct Turn<'a> {
     sent: &'a SentMessages,
     now: u64,
     budget: usize,
+    /// What the large messages of the present inbox have cost beyond their part of the budget.
+    overdrawn: usize,
     /// Collects the bodies that are not in memory; `None` once they were loaded.
     load: Option<&'a mut Load>,
 }
 
 impl Expiry {
     /// Continues the search at shard time `now` (milliseconds). Returns the operations that remove what it has found, and the load
-    /// that it needs to complete the turn.
+    /// that it needs to complete the turn. `lacks_space` tells that a volume refuses messages for the shard.
     pub(super) fn search(
         &mut self,
         state: &ShardState,
         sent: &SentMessages,
         shares: &Shares,
         now: u64,
+        lacks_space: bool,
     ) -> (Vec<Operation>, Load) {
         let (mut load, loaded) = (Load::default(), Loaded::default());
-        let mut turn = Turn { state, loaded: &loaded, sent, now, budget: BUDGET, load: Some(&mut load) };
-        let is_memory_short = is_near_backlog_limit(state);
+        let mut turn = Turn { state, loaded: &loaded, sent, now, budget: BUDGET, overdrawn: 0, load: Some(&mut load) };
+        let is_all_short = lacks_space || is_near_backlog_limit(state);
         let sessions = state.offline_sessions().map(|(id, session)| (id, Offline::Session(session)));
         let shares =
             state.shares().filter(|(id, _)| shares.is_offline(*id)).map(|(id, share)| (id, Offline::Share(share)));
-        let is_short = |id| is_memory_short || state.quota_use(id).is_some_and(QuotaUse::is_near);
+        let is_short = |id| is_all_short || state.quota_use(id).is_some_and(QuotaUse::is_near);
         let mut inboxes: Vec<_> =
             sessions.chain(shares).filter(|(id, offline)| offline.needs_room(is_short(*id))).collect();
         inboxes.sort_by_key(|(id, _)| (*id <= self.last, *id));
@@ -127,7 +130,7 @@ impl Expiry {
                 let decoded = Cell::new(0);
                 operations.extend(turn.drop_expired(id, offline, &mut pass, &decoded));
                 // Charged afterwards, or an inbox whose first slots take the whole budget would never get beyond them.
-                turn.budget = turn.budget.saturating_sub(decoded.get());
+                turn.budget = turn.budget.saturating_sub(decoded.get() + std::mem::take(&mut turn.overdrawn));
             }
             self.passes.insert((id, owner), pass);
         }
@@ -143,7 +146,7 @@ impl Expiry {
         shares: &Shares,
         now: u64,
     ) -> Vec<Operation> {
-        let mut turn = Turn { state, loaded, sent, now, budget: BUDGET, load: None };
+        let mut turn = Turn { state, loaded, sent, now, budget: BUDGET, overdrawn: 0, load: None };
         let search = |id: &SessionId| {
             let share = || state.share(*id).filter(|_| shares.is_offline(*id)).map(Offline::Share);
             let offline = state.session(*id).map(Offline::Session).or_else(share)?;
@@ -249,8 +252,10 @@ impl Turn<'_> {
             && let Some((_, slot)) = slots.next()
         {
             let row_cost = if load.add(&slot, self.state) { ROW_COST + slot.size as usize / 1024 } else { 0 };
-            // A large message must not take the part of a later request, which would never get its turn.
-            self.budget = self.budget.saturating_sub(1 + row_cost).max(rest);
+            // A large message must not take the part of the next request of its inbox, which would never get its turn.
+            let charged = (1 + row_cost).min(self.budget - rest);
+            self.budget -= charged;
+            self.overdrawn += 1 + row_cost - charged;
         }
     }
 }
@@ -273,16 +278,19 @@ mod tests {
     struct Disk {
         rows: BTreeMap<Vec<u8>, Vec<u8>>,
         reads: Cell<usize>,
+        bytes_read: Cell<usize>,
     }
 
     impl Disk {
         /// Does one turn with its load, and returns the operations.
         fn search(&self, expiry: &mut Expiry, state: &ShardState, sent: &SentMessages, now: u64) -> Vec<Operation> {
             let shares = Shares::default();
-            let (mut operations, load) = expiry.search(state, sent, &shares, now);
+            let (mut operations, load) = expiry.search(state, sent, &shares, now, false);
             let loaded = load.read(|id| {
                 self.reads.set(self.reads.get() + 1);
-                self.rows.get(&*ShardState::body_key(id)).map(|row| Body::decode(row).unwrap())
+                let row = self.rows.get(&*ShardState::body_key(id))?;
+                self.bytes_read.update(|bytes| bytes + row.len());
+                Some(Body::decode(row).unwrap())
             });
             operations.extend(expiry.on_loaded(&loaded, state, sent, &shares, now));
             operations
@@ -298,6 +306,22 @@ mod tests {
         Operation::Enqueue(Enqueue { sender, publication })
     }
 
+    /// Returns the operations that open the `number`th session of a shard, whose inbox takes this many messages.
+    fn subscribed(name: &str, qos: QoS, messages: u32, number: u64) -> [Operation; 2] {
+        let (node, epoch, owner) = (NodeId::new(1), NodeEpoch::FIRST, OwnerEpoch::new(number));
+        let limits = Limits { messages, bytes: 1 << 30, subscriptions: 1 };
+        let (client, principal, connection) = (name.into(), "p".into(), ConnectionId::new(number));
+        let claim =
+            Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 600, will: None, limits };
+        let options = Options { qos, no_local: false, retain_as_published: false, identifier: None };
+        let subscriptions = vec![Subscription { filter: "a".into(), options, retained: WantRetained::Never }];
+        [Operation::Claim(claim), Operation::Subscribe { client: name.into(), owner, subscriptions }]
+    }
+
+    fn end(name: &str, number: u64) -> Operation {
+        Operation::End(End { client: name.into(), owner: OwnerEpoch::new(number), expiry: None, drop_will: true })
+    }
+
     /// Returns a shard after a restart, with an offline session whose inbox is full of messages with these expiries.
     fn full(qos: QoS, expiries: &[Option<u32>]) -> (ShardState, Disk) {
         offline(qos, expiries.len().try_into().unwrap(), expiries)
@@ -305,17 +329,9 @@ mod tests {
 
     /// The same with an inbox that takes this many messages.
     fn offline(qos: QoS, messages: u32, expiries: &[Option<u32>]) -> (ShardState, Disk) {
-        let (node, epoch, owner) = (NodeId::new(1), NodeEpoch::FIRST, OwnerEpoch::FIRST);
-        let limits = Limits { messages, bytes: 1 << 30, subscriptions: 1 };
-        let (client, principal, connection) = ("c".into(), "p".into(), ConnectionId::new(1));
-        let claim =
-            Claim { client, principal, node, epoch, connection, clean_start: false, expiry: 600, will: None, limits };
-        let options = Options { qos, no_local: false, retain_as_published: false, identifier: None };
-        let subscriptions = vec![Subscription { filter: "a".into(), options, retained: WantRetained::Never }];
-        let mut operations =
-            vec![Operation::Claim(claim), Operation::Subscribe { client: "c".into(), owner, subscriptions }];
+        let mut operations = subscribed("c", qos, messages, 1).to_vec();
         operations.extend((1..).zip(expiries).map(|(number, expiry)| enqueue(number, qos, *expiry, 0)));
-        operations.push(Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: true }));
+        operations.push(end("c", 1));
         let mut disk = Disk::default();
         ShardState::default().apply(Entry { time: 0, operations }, &mut disk.rows);
         (ShardState::restore(disk.rows.clone()).unwrap(), disk)
@@ -351,6 +367,28 @@ mod tests {
     }
 
     #[test]
+    fn a_turn_does_not_load_the_large_messages_of_many_inboxes() {
+        let (mut state, mut disk) = (ShardState::default(), Disk::default());
+        let clients: Vec<_> = (0..8).map(|number| number.to_string()).collect();
+        let mut operations = Vec::new();
+        for (client, number) in clients.iter().zip(1..) {
+            // The inboxes before it are full, so each has a large message of its own.
+            operations.extend(subscribed(client, QoS::AtLeastOnce, 2, number));
+            operations.push(enqueue(2 * number - 1, QoS::AtLeastOnce, None, 5 << 20));
+            operations.extend([enqueue(2 * number, QoS::AtLeastOnce, Some(10), 0), end(client, number)]);
+        }
+        state.apply(Entry { time: 0, operations }, &mut disk.rows);
+        let mut state = ShardState::restore(disk.rows.clone()).unwrap();
+        let (mut expiry, sent) = (Expiry::default(), SentMessages::new(&state));
+        for time in [[0; 20], [10_000; 20]].concat() {
+            let operations = disk.search(&mut expiry, &state, &sent, time);
+            assert!(disk.bytes_read.take() < 6 << 20, "{time}");
+            state.apply(Entry { time, operations }, &mut disk.rows);
+        }
+        assert!(state.offline_sessions().map(|(_, session)| session.inbox.len()).eq([1; 8]));
+    }
+
+    #[test]
     fn a_short_inbox_is_searched_only_while_the_queues_are_near_their_memory_limit() {
         let (mut state, mut disk) = offline(QoS::AtLeastOnce, 100, &[Some(1); 2]);
         let (sent, bytes) = (SentMessages::new(&state), state.index_bytes());
@@ -367,7 +405,15 @@ mod tests {
         let mut sent = SentMessages::new(&state);
         sent.note(1, InboxSeq::new(100), &state);
         let (mut turn, mut pass) = (
-            Turn { state: &state, loaded: &Loaded::default(), sent: &sent, now: 1000, budget: BUDGET, load: None },
+            Turn {
+                state: &state,
+                loaded: &Loaded::default(),
+                sent: &sent,
+                now: 1000,
+                budget: BUDGET,
+                overdrawn: 0,
+                load: None,
+            },
             Pass::NEW,
         );
         let costs = [(); 2].map(|()| {

@@ -375,7 +375,7 @@ impl Leader {
 
     fn has_room_for_session(&self, state: &ShardState, claim: &Claim) -> bool {
         state.session_bytes() < self.memory.session_limit()
-            && self.usage.has_space_in(self.shard)
+            && self.usage.has_space_for_client(self.shard, Some(claim.node))
             && self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
     }
 }

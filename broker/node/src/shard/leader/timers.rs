@@ -100,7 +100,9 @@ impl Leader {
         push_slice(&mut term.batch, term.due_sessions.begin(&state, now));
         if self.format_level.is_at_least(FormatLevel::DROP_EXPIRED) {
             term.loads.start(Consumer::Expiry, &self.bodies, || {
-                let (expired, load) = term.expiry.search(&state, term.deliveries.sent(), &term.shares, now);
+                let lacks_space = !self.usage.has_space_in(self.shard);
+                let (expired, load) =
+                    term.expiry.search(&state, term.deliveries.sent(), &term.shares, now, lacks_space);
                 term.shares.on_expired(&expired);
                 term.batch.push_all(expired);
                 load

@@ -2,7 +2,7 @@
 //!
 //! A slow client would otherwise fill them, so that other sessions miss live messages, and the shard refuses retained ones.
 
-use covey_core::shard::{GUARANTEED, QueueLimits, QuotaUse, SessionId, ShardState};
+use covey_core::shard::{GUARANTEED, QueueLimits, QuotaUse, Session, SessionId, ShardState};
 
 use super::{Leader, MESSAGE_BYTES, Size, Term};
 
@@ -59,7 +59,7 @@ impl Leader {
         let reader = term.readings.readers.get(&session.profile.client)?;
         let has_taken_all =
             || term.deliveries.link_of(id).is_some() && term.deliveries.has_sent(id, session, reader.committed_before);
-        let messages = match self.supply(term, state) {
+        let messages = match self.supply(term, state, session) {
             Supply::Plenty(room) => room,
             Supply::Short(room) if has_taken_all() => room.min(MAX_UNSENT.saturating_sub(reader.proposed.messages)),
             Supply::Short(_) | Supply::NoSpace => 0,
@@ -71,8 +71,8 @@ impl Leader {
     }
 
     /// Returns what is left of the memory of all queues once the proposed slices and limits are applied.
-    fn supply(&self, term: &Term, state: &ShardState) -> Supply {
-        if !self.usage.has_space_in(self.shard) {
+    fn supply(&self, term: &Term, state: &ShardState, session: &Session) -> Supply {
+        if !self.usage.has_space_for_client(self.shard, session.profile.holder.map(|holder| holder.node)) {
             return Supply::NoSpace;
         }
         let used = state.index_bytes() + term.readings.proposed_index_bytes();
