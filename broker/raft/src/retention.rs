@@ -3,6 +3,7 @@
 //! A leader keeps the entries that another replica lacks. If that replica is absent, it keeps them for
 //! [`Tuning::max_log_behind`] bytes of the node's log, and the replica gets a snapshot later. While a replica catches up, the
 //! leader keeps more: otherwise the entries after a snapshot could be gone before the snapshot has arrived, again and again.
+//! On a volume with little room it keeps less. Publishes stop at the reserve, so no further entries would push the old ones out.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,6 +19,8 @@ use super::types::{GroupStatus, Tuning};
 
 /// Multiple of [`Tuning::max_log_behind`] that is kept at most. A restart reads all of it.
 const CATCH_UP_FACTOR: u64 = 16;
+/// Divisor of it for the bytes that are kept however full the volume is. A replica that only restarts should need no snapshot, which takes room too.
+const LEAST_DIVISOR: u64 = 16;
 /// Rounds without progress after which a replica does not count as catching up.
 const PATIENCE_ROUNDS: u32 = 60;
 
@@ -44,16 +47,34 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    /// Returns the bytes of log that may be kept for a replica that catches up: at most as much as stays free above the reserve.
+    /// Returns the bytes of log that are kept for a replica that is absent. They leave the reserve alone.
+    pub(super) fn absence_limit(&self, tuning: &Tuning) -> u64 {
+        let used = self.log.metrics().bytes;
+        // An idle node does not ask the file system.
+        let space = (used > tuning.max_log_behind / LEAST_DIVISOR).then(|| Space::read(&self.dir).ok()).flatten();
+        space.map_or(tuning.max_log_behind, |space| {
+            part_of(used.saturating_add(space.free).saturating_sub(space.reserve(&self.storage)), tuning)
+        })
+    }
+
+    /// Returns the bytes of log that may be kept for a replica that catches up: as much as stays free above the reserve. Up to
+    /// [`Tuning::max_log_behind`] they may also take a part of the reserve, since the group needs that replica.
     pub(super) fn catch_up_limit(&self, tuning: &Tuning) -> u64 {
-        let room = Space::read(&self.dir).map_or(0, |space| space.free.saturating_sub(space.reserve(&self.storage)));
-        room.min(tuning.max_log_behind.saturating_mul(CATCH_UP_FACTOR)).max(tuning.max_log_behind)
+        let Ok(space) = Space::read(&self.dir) else { return tuning.max_log_behind };
+        let room = space.free.saturating_sub(space.reserve(&self.storage));
+        let least = part_of(self.log.metrics().bytes.saturating_add(space.free), tuning);
+        room.min(tuning.max_log_behind.saturating_mul(CATCH_UP_FACTOR)).max(least)
     }
 
     /// Returns the index up to which a group has entries more than `max_behind` bytes before the end of the log.
     pub(super) fn pinned(&self, group: u16, max_behind: u64) -> Option<u64> {
         self.log.pinned(max_behind).iter().find(|pin| pin.group == group).map(|pin| pin.up_to_index)
     }
+}
+
+/// Returns how many bytes of log are kept if the log could grow to `room`. The other half is for the state and for compactions.
+fn part_of(room: u64, tuning: &Tuning) -> u64 {
+    (room / 2).clamp(tuning.max_log_behind / LEAST_DIVISOR, tuning.max_log_behind)
 }
 
 /// Notices that a replica of a group catches up.

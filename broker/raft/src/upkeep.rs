@@ -53,7 +53,7 @@ async fn look_after(
     let mut catch_up = CatchUp::default();
     loop {
         ticks.tick().await;
-        let (status, mut pinned) = (group.status(), volume.pinned(group.id.get(), tuning.max_log_behind));
+        let (status, mut pinned) = (group.status(), volume.pinned(group.id.get(), volume.absence_limit(tuning)));
         if catch_up.is_under_way(&status, &group.marks, pinned) {
             pinned = volume.pinned(group.id.get(), volume.catch_up_limit(tuning));
         }

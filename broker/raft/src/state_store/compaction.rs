@@ -28,6 +28,8 @@ pub(super) struct Compaction {
     full_from: Option<Instant>,
     /// End of the pause after the last aborted compaction.
     any_from: Option<Instant>,
+    /// Most bytes of rows since the last full compaction, or since the start.
+    peak_row_bytes: u64,
 }
 
 impl Compaction {
@@ -49,13 +51,14 @@ impl Compaction {
     fn compact(&mut self, tables: &Tables, row_bytes: Option<u64>) -> Result<bool, StoreError> {
         let mut is_done = true;
         let is_urgent = tables.deletion_index_bytes() >= DELETION_INDEX_BYTES;
-        if let Some(row_bytes) =
-            row_bytes.filter(|row_bytes| is_urgent || tables.bytes() >= 2 * row_bytes + SMALL_BYTES)
-        {
+        let in_use = row_bytes.map(|row_bytes| self.bytes_in_use(tables.bytes(), row_bytes));
+        if let Some(in_use) = in_use.filter(|in_use| is_urgent || tables.bytes() >= 2 * in_use + SMALL_BYTES) {
             let may_begin = is_urgent || self.full_from.is_none_or(|from| Instant::now() >= from);
-            is_done = may_begin && tables.has_room(row_bytes);
+            is_done = may_begin && tables.has_room(in_use);
             if is_done {
                 let began = Instant::now();
+                // Before it, so that an estimate that was too low does not fill the volume again and again.
+                self.peak_row_bytes = row_bytes.unwrap_or(0);
                 tables.compact_all()?;
                 self.full_from = Some(end_of_pause(began));
             }
@@ -69,6 +72,13 @@ impl Compaction {
             }
         }
         Ok(false)
+    }
+
+    /// Estimates how many of the bytes of the tables are in use. They are compressed, so they may be far fewer than those of the rows.
+    fn bytes_in_use(&mut self, table_bytes: u64, row_bytes: u64) -> u64 {
+        self.peak_row_bytes = self.peak_row_bytes.max(row_bytes);
+        let part = (u128::from(table_bytes) * u128::from(row_bytes)).checked_div(self.peak_row_bytes.into());
+        part.and_then(|part| u64::try_from(part).ok()).map_or(row_bytes, |part| part.min(row_bytes))
     }
 }
 

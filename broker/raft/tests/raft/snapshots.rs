@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::harness::{GROUP, OTHER, PATIENCE, TestCluster, command, eventually, members, quiet};
+use covey_contract::config::Storage;
 use covey_raft::Tuning;
 
 /// A checkpoint after about 100 commands.
@@ -248,6 +249,21 @@ async fn a_replica_that_is_too_far_behind_does_not_hold_the_log_and_gets_a_snaps
     cluster.start(3, 2).await;
     assert_eq!(cluster.converged(GROUP).await.len(), 2000);
     assert!(cluster.net.snapshots_sent.load(Ordering::Relaxed) > 0);
+    cluster.assert_no_fatal();
+}
+
+/// The entries take less than `max_log_behind`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_leader_gives_up_the_entries_for_an_absent_replica_if_they_take_the_reserve_of_its_volume() {
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 2 << 20, ..tiny() });
+    (cluster.segment_bytes, cluster.storage) =
+        (32 << 10, Storage { reserve_percent: 100, reserve_min_bytes: u64::MAX });
+    cluster.form().await;
+    cluster.stop(3).await;
+    fill(&cluster, 1, 1, 2000).await;
+    purged(&cluster, 1000).await;
+    cluster.start(3, 2).await;
+    assert_eq!(cluster.converged(GROUP).await.len(), 2000);
     cluster.assert_no_fatal();
 }
 

@@ -208,6 +208,28 @@ fn deleted_rows_give_their_space_back_but_a_view_keeps_them() {
     assert!(stored(&group).len() == 2 && !group.wants_compaction());
 }
 
+/// The tables never take twice as many bytes as the rows that are left.
+#[test]
+fn deleted_rows_that_were_compressed_give_their_space_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, body) = (open(dir.path()), [&noise()[..MIB / 4], &vec![0; 3 * MIB / 4]].concat());
+    let change = |index, left: u64, change: &dyn Fn(&mut Rows)| {
+        let mut changes = Rows::new();
+        change(&mut changes);
+        let row_bytes = Some(left << 20);
+        group.collect(Step { changes: &mut changes, applied: &applied(index), entry_bytes: 0, row_bytes });
+        group.checkpoint().unwrap();
+        group.compact().unwrap();
+        size(dir.path()) / MIB
+    };
+    assert_eq!(change(1, 40, &|rows| (0..40).for_each(|key| rows.add([key], body.clone()))), 10);
+    assert_eq!(change(2, 10, &|rows| (0..30).for_each(|key| rows.delete([key]))), 2);
+    let tables = || fs::read_dir(group.tables().dir().join("tables")).unwrap().count();
+    let before = tables();
+    change(3, 10, &|rows| rows.add("a", "1"));
+    assert_eq!(tables(), before + 1, "the next checkpoint is followed by no full compaction");
+}
+
 /// The keys take 36 MB in the index of their table, and less than 1 MiB in its compressed rows.
 #[test]
 fn deletions_of_long_keys_give_their_space_back_also_after_a_restart() {
