@@ -5,6 +5,9 @@
 //! campaign in turns. Each campaign begins with a Pre-Vote, which the voters that still hear the leader refuse (module `heard`), so a
 //! broken connection between two nodes changes nothing. A leader whose successor is suspected campaigns again.
 //!
+//! A leader that only a minority answers resigns. Its followers would otherwise refuse their votes to the majority for good
+//! (docs/adr/0076-lasting-partitions.md).
+//!
 //! Heartbeats and election timeouts cover whatever this does not, for example a leader that was never reached. Therefore they can
 //! be long, and an idle group costs little (docs/adr/0016-failure-detector.md, docs/adr/0069-failures-during-a-handover.md).
 
@@ -13,6 +16,7 @@ use std::time::Duration;
 
 use covey_types::{NodeId, Ordinal};
 use futures::future::join;
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
@@ -52,7 +56,8 @@ pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
     loop {
         let vote = ballot.borrow_and_update().vote;
         let voted = vote.leader_id;
-        if vote.committed && voted.node_id == context.node {
+        let leads = vote.committed && voted.node_id == context.node;
+        if leads {
             won = Some(voted.term);
         }
         // A candidate of the same term with a higher id deposes a leader. It rarely wins, since it lacks the entries of that leader.
@@ -67,6 +72,7 @@ pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
                 won = None;
                 campaigned.is_ok()
             }
+            resigned = group.resign_in_a_minority(voted), if leads && successor.is_none() => resigned.is_ok(),
             handled = group.handle_failure(&mut detector, context.node, voted, successor) => handled.is_ok(),
         };
         if !is_running {
@@ -127,6 +133,42 @@ impl Group {
         // Both are queued at once: the new vote cancels this future.
         let trigger = self.raft.trigger();
         join(self.raft.vote(request), trigger.elect(true)).await.1
+    }
+
+    /// Resigns once a voter has answered for an election timeout in which no majority has. Without a follower this node holds up no
+    /// election, and keeps its term for when the others return.
+    ///
+    /// A transfer to this node itself ends the heartbeats and releases the followers. Any other successor would campaign without a
+    /// Pre-Vote, and could depose the leader of the majority when the partition heals.
+    async fn resign_in_a_minority(&self, from: LeaderId) -> Result<(), Fatal<Types>> {
+        let (mut leadership, mut was_minority) = (self.leadership.clone(), false);
+        loop {
+            if leadership.borrow().ours {
+                was_minority = false;
+                leadership.wait_for(|now| !now.ours).await.map_err(|_| Fatal::Stopped)?;
+            }
+            let is_minority = self.leads_a_minority();
+            if is_minority && was_minority {
+                break;
+            }
+            was_minority = is_minority;
+            sleep(self.election_max).await;
+        }
+        let _alone = self.transferring.lock().await;
+        tracing::warn!(group = %self.id, "only a minority of the voters answers; resigning, so that the others can elect a leader");
+        self.raft.trigger().transfer_leader(from.node_id).await?;
+        self.transfer.send_replace(Some(Transfer { from, to: from.node_id }));
+        Ok(())
+    }
+
+    /// Returns whether another voter has answered within the lease of a leader, but no majority.
+    fn leads_a_minority(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let answered = |voter| *metrics.heartbeat.as_ref()?.get(&voter)?;
+        let mut others = metrics.membership_config.membership().voter_ids().filter(|voter| *voter != metrics.id);
+        others.any(|voter| answered(voter).is_some_and(|sent| sent.elapsed() < self.election_max))
+            && metrics.last_quorum_acked.is_none_or(|sent| sent.elapsed() >= self.election_max)
     }
 
     /// Campaigns in place of a leader or candidate that is gone, in turns with the other voters, until one of them is elected.

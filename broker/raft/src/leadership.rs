@@ -26,6 +26,7 @@ pub(super) const QUORUM_TIMEOUTS: u32 = 4;
 pub(super) struct Transfer {
     /// This node, and the term in which it has resigned.
     pub(super) from: LeaderId,
+    /// This node itself if it has no successor.
     pub(super) to: NodeId,
 }
 

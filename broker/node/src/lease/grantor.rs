@@ -352,11 +352,13 @@ impl Term {
         hears(one, other) && hears(other, one)
     }
 
-    /// Returns whether `node` is the one to refuse of two that do not hear each other: it has fewer links that work both ways, or as
-    /// many and the higher id. With as many links the `leader` never yields: the other node may be unable to follow meta.
+    /// Returns whether `node` is the one to refuse of two that do not hear each other: it has fewer links that work both ways. With as many
+    /// links the `leader` never yields, since the other node may be unable to follow meta. Next, the node that can call fewer others yields,
+    /// since only the other one may be able to lead a shard that they share. Last, the one with the higher id yields.
     fn yields_to(&self, node: NodeId, other: NodeId, leader: NodeId) -> bool {
         let links = |node: NodeId| self.nodes.keys().filter(|other| self.hear_each_other(node, **other)).count();
-        let rank = |node: NodeId| (links(node), node == leader, std::cmp::Reverse(node));
+        let callees = |node: NodeId| self.nodes.get(&node).map_or(0, |count| count.reaches.len());
+        let rank = |node: NodeId| (links(node), node == leader, callees(node), std::cmp::Reverse(node));
         rank(node) < rank(other)
     }
 

@@ -4,7 +4,8 @@
 //! in meta to answer a SUBSCRIBE. Invariant: by its own reports a successor has none of these reasons to pass the leadership on. A
 //! member that is down, a cluster without leases, and writes that hang on all disks therefore move nothing.
 //!
-//! Meta has its own rule, because a node that cannot call its leader loses its lease.
+//! Meta has its own rules, because a node that cannot call its leader loses its lease. Where cuts leave no such successor, a leadership
+//! goes to a voter with more links, so it does not come back (docs/adr/0076-lasting-partitions.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -13,11 +14,11 @@ use std::sync::Arc;
 use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId};
 use futures::StreamExt as _;
-use futures::future::join3;
+use futures::future::join4;
 use futures::stream::FuturesUnordered;
 use tracing::{debug, info};
 
-use super::{Membership, voters_of};
+use super::{Membership, preferring, voters_of};
 use crate::lease::Report;
 use crate::network::Reports;
 
@@ -28,6 +29,10 @@ const ROUNDS: u32 = 3;
 /// Rounds without a lease after which that alone is a reason. On a saturated network leases lapse for a second, and a new leader
 /// makes all nodes send their messages again.
 const UNLEASED_ROUNDS: u32 = 2 * ROUNDS_PER_LEASE;
+/// Rounds without a lease after which a node that has found no successor gives a group to a voter that is closer to one.
+const STRANDED_ROUNDS: u32 = UNLEASED_ROUNDS + 2 * ROUNDS;
+/// Members that the leader of meta must miss before it looks for a better one. One cut costs one lease wherever meta is.
+const MISSED_MEMBERS: usize = 2;
 
 /// Reason for a handover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,10 +60,40 @@ impl Successors {
     }
 }
 
+/// What a round has shown to a node that has a reason for a handover.
+#[derive(Debug)]
+struct Survey {
+    reason: Reason,
+    reports: Reports,
+    /// The [`Successors`].
+    fit: Vec<NodeId>,
+    /// This node has been without a lease for long, while others serve.
+    is_stranded: bool,
+    /// The members, as far as this node has applied meta.
+    known: Vec<NodeId>,
+}
+
+impl Survey {
+    /// Returns the voters to which the node `own` may hand a group.
+    fn successors_among(&self, own: NodeId, voters: &[NodeId]) -> Vec<NodeId> {
+        let fit = electable(&self.reports, &self.fit, voters);
+        if !fit.is_empty() || !self.is_stranded {
+            return fit;
+        }
+        // This node cannot ask those that have joined since it lost meta. They know more of meta than it does.
+        let newer: Vec<_> = voters.iter().copied().filter(|voter| !self.known.contains(voter)).collect();
+        if !newer.is_empty() {
+            return newer;
+        }
+        // A voter with more links may reach one that is fit.
+        better_linked(&self.reports, own, &electable(&self.reports, voters, voters), voters)
+    }
+}
+
 impl Membership {
     /// Never returns. The parts run beside each other, since a transfer or a silent member can take seconds.
     pub(crate) async fn hand_over_when_unfit(self: Arc<Self>) {
-        join3(self.watch_disk(), self.watch_meta(), self.watch_other_groups()).await;
+        join4(self.watch_disk(), self.watch_meta(), self.watch_links_of_meta(), self.watch_other_groups()).await;
     }
 
     async fn next_round(&self) {
@@ -96,12 +131,38 @@ impl Membership {
         if self.node.network.take_called() {
             return;
         }
-        let mut successors = members(&reports, |report| report.can_lead);
-        if successors.is_empty() {
-            // They get their next leases only from another leader.
-            successors = members(&reports, |_| true);
+        self.hand_over_meta(self.electable_in_meta(&reports), &reports).await;
+    }
+
+    fn electable_in_meta(&self, reports: &Reports) -> Vec<NodeId> {
+        let voters: Vec<_> = self.node.group_status(GroupId::META).voters.into_keys().collect();
+        electable(reports, &voters, &voters)
+    }
+
+    /// Prefers a successor that can lead. The others may get their next leases only from another leader.
+    async fn hand_over_meta(&self, successors: Vec<NodeId>, reports: &Reports) {
+        let fit = members(reports, |report| report.can_lead);
+        self.hand_over(GroupId::META, &preferring(successors, |node| fit.contains(node)), Reason::CutOff).await;
+    }
+
+    /// Hands meta over to a voter with more links. The members that miss its leader have no lease, and may be the majority of a shard.
+    async fn watch_links_of_meta(&self) {
+        let mut rounds = 0;
+        loop {
+            self.next_round().await;
+            let misses_some = || self.silent(self.node.roster().nodes()).len() >= MISSED_MEMBERS;
+            if !(self.node.leads(GroupId::META) && misses_some()) {
+                rounds = 0;
+                continue;
+            }
+            let (reports, members) = (self.ask_reached().await, self.node.roster().nodes().collect::<Vec<_>>());
+            let better = better_linked(&reports, self.node.id(), &self.electable_in_meta(&reports), &members);
+            rounds = if better.is_empty() { 0 } else { rounds + 1 };
+            if rounds >= ROUNDS {
+                rounds = 0;
+                self.hand_over_meta(better, &reports).await;
+            }
         }
-        self.hand_over(GroupId::META, &successors, Reason::CutOff).await;
     }
 
     /// Hands the shards and the retained group over when there is a [`Reason`] and a successor.
@@ -119,9 +180,10 @@ impl Membership {
                     found = &mut round => break found,
                 };
             };
-            let Some((reason, found)) = found else { continue };
+            let Some(survey) = found else { continue };
             for group in self.led_besides_meta().filter(|group| under_way.insert(*group)) {
-                let found = found.clone();
+                let voters: Vec<_> = self.node.group_status(group).voters.into_keys().collect();
+                let (found, reason) = (survey.successors_among(self.node.id(), &voters), survey.reason);
                 transfers.push(async move {
                     self.hand_over(group, &found, reason).await;
                     group
@@ -134,13 +196,8 @@ impl Membership {
         self.node.groups_led().filter(|group| *group != GroupId::META)
     }
 
-    /// Runs the next round, and returns the reason for a handover with the successors; `None` if there is no reason. `unleased`
-    /// counts the consecutive rounds without a lease.
-    async fn look_for_successors(
-        &self,
-        successors: &mut Successors,
-        unleased: &mut u32,
-    ) -> Option<(Reason, Vec<NodeId>)> {
+    /// Runs the next round. Returns `None` if there is no reason for a handover. `unleased` counts the consecutive rounds without a lease.
+    async fn look_for_successors(&self, successors: &mut Successors, unleased: &mut u32) -> Option<Survey> {
         self.next_round().await;
         *unleased = if self.node.has_lease() { 0 } else { unleased.saturating_add(1) };
         let is_due =
@@ -150,9 +207,10 @@ impl Membership {
             *successors = Successors::default();
             return None;
         };
-        let found = successors.after(&reports, &self.nodes_to_serve(&reports));
-        debug!(?reason, ?reports, ?found, "looked for successors");
-        Some((reason, found))
+        let fit = successors.after(&reports, &self.nodes_to_serve(&reports));
+        debug!(?reason, ?reports, ?fit, "looked for successors");
+        let is_stranded = reason == Reason::NoLease && *unleased > STRANDED_ROUNDS && !fit.is_empty();
+        Some(Survey { reason, reports, fit, is_stranded, known: self.node.roster().nodes().collect() })
     }
 
     /// Returns the reason that this node knows without asking, after so many rounds without a lease.
@@ -163,19 +221,21 @@ impl Membership {
         (unleased > UNLEASED_ROUNDS && !self.node.has_lease()).then_some(Reason::NoLease)
     }
 
-    /// Returns whether a leased node has not answered or not called for half a lease.
     fn suspects_a_cut(&self) -> bool {
+        !self.silent(self.node.lease.leased()).is_empty()
+    }
+
+    /// Returns those of the nodes that have not answered or not called for half a lease.
+    fn silent(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
         let (node, within) = (&self.node, self.node.config.fence.lease / 2);
         let heard = node.router.peers.heard(within);
         let is_silent = |other: NodeId| !heard.contains(&other) || !node.incoming.is_called_by(other, within);
-        node.lease.leased().into_iter().any(|other| other != node.id() && is_silent(other))
+        nodes.into_iter().filter(|other| *other != node.id() && is_silent(*other)).collect()
     }
 
     /// Returns the reason for a handover and a round of reports, with that of this node; `None` if there is no reason.
     async fn survey(&self, unleased: u32) -> Option<(Reason, Reports)> {
-        // A question to any other node would delay each round by its timeout.
-        let mut reports = self.node.network.reports_of(self.report().reaches, self.node.config.fence.lease / 3).await;
-        reports.insert(self.node.id(), Some(self.report()));
+        let reports = self.ask_reached().await;
         let is_cut_off = !is_linked_to_all(&reports, self.node.id(), &self.node.lease.leased());
         Some((self.own_reason(unleased).or_else(|| is_cut_off.then_some(Reason::CutOff))?, reports))
     }
@@ -194,15 +254,24 @@ impl Membership {
         leased
     }
 
+    /// Returns the reports of this node and of those that it reaches. A question to any other would delay each round by its timeout.
+    pub(super) async fn ask_reached(&self) -> Reports {
+        let mut reports = self.node.network.reports_of(self.report().reaches, self.node.config.fence.lease / 3).await;
+        reports.insert(self.node.id(), Some(self.report()));
+        reports
+    }
+
     async fn ask_all(&self) -> Reports {
         self.node.network.reports(self.node.config.fence.lease / 3).await
     }
 
-    /// Transfers a leadership to one of the successors that are and stay voters, if possible to one that is in sync.
+    /// Transfers a leadership to one of the successors that are voters, if possible to one that stays a voter and is in sync.
     async fn hand_over(&self, group: GroupId, successors: &[NodeId], reason: Reason) {
         let ((wanted, _), status) = (voters_of(group, &self.node.roster()), self.node.group_status(group));
-        let mut voters = successors.to_vec();
-        voters.retain(|node| wanted.contains_key(node) && status.voters.contains_key(node));
+        let voters = successors.iter().copied().filter(|node| status.voters.contains_key(node)).collect();
+        // During a resize this node may be the only voter that stays. One that leaves completes the change.
+        let mut voters = preferring(voters, |node| wanted.contains_key(node));
+
         // This node cannot store its vote. Without a majority of others, a slow group would have no leader at all.
         if reason == Reason::HungDisk && voters.len() * 2 <= status.voters.len() {
             return;
@@ -224,6 +293,23 @@ fn is_linked_to_all(reports: &Reports, node: NodeId, others: &[NodeId]) -> bool 
     let calls =
         |from, to| reports.get(&from).and_then(Option::as_ref).is_none_or(|report| report.reaches.contains(&to));
     others.iter().all(|other| *other == node || (calls(node, *other) && calls(*other, node)))
+}
+
+/// Returns the candidates that are voters and can call a majority of them.
+pub(super) fn electable(reports: &Reports, candidates: &[NodeId], voters: &[NodeId]) -> Vec<NodeId> {
+    let can_win = |node: &NodeId| {
+        let Some(Some(report)) = reports.get(node) else { return false };
+        let votes = voters.iter().filter(|voter| *voter == node || report.reaches.contains(voter));
+        voters.contains(node) && votes.count() * 2 > voters.len()
+    };
+    candidates.iter().copied().filter(can_win).collect()
+}
+
+/// Returns the candidates that are linked to the most of the `others`, if those are more than the node `own` is linked to.
+fn better_linked(reports: &Reports, own: NodeId, candidates: &[NodeId], others: &[NodeId]) -> Vec<NodeId> {
+    let links = |node: &NodeId| others.iter().filter(|other| is_linked_to_all(reports, *node, &[**other])).count();
+    let most = candidates.iter().map(links).max().filter(|most| *most > links(&own));
+    candidates.iter().copied().filter(|node| Some(links(node)) == most).collect()
 }
 
 /// Returns the members that have answered with such a report.

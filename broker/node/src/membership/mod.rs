@@ -176,9 +176,22 @@ impl Membership {
             let both = voters.into_iter().chain(status.voters).collect();
             return self.node.raft.set_voters(group, both, learners).await;
         }
-        let Some(successor) = status.successor(voters.into_keys()) else { return Ok(()) };
+        // A voter that is cut from the other new ones could not complete the change. One without a lease may not know of it, and undo it.
+        let (voters, leased) = (voters.into_keys().collect::<Vec<_>>(), self.node.lease.leased());
+        let electable = handover::electable(&self.ask_reached().await, &voters, &voters);
+        let candidates =
+            preferring(preferring(voters, |voter| electable.contains(voter)), |voter| leased.contains(voter));
+        let Some(successor) = status.successor(candidates.into_iter()) else { return Ok(()) };
         self.node.raft.transfer_leader(group, successor).await?;
         info!(%group, %successor, "handed the leadership over, because this node is to leave the group");
         Ok(())
     }
+}
+
+/// Returns the preferred ones of the nodes; all of them if there are none.
+fn preferring(mut nodes: Vec<NodeId>, is_preferred: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    if nodes.iter().any(&is_preferred) {
+        nodes.retain(is_preferred);
+    }
+    nodes
 }

@@ -28,6 +28,7 @@ mod full_queues;
 mod hints;
 mod history;
 mod knobs;
+mod lasting;
 mod machine;
 mod network;
 mod operator;
@@ -56,7 +57,7 @@ use covey_log::segment;
 use tempfile::TempDir;
 
 /// Seeds that run unless `COVEY_SEEDS` names others.
-const SEEDS: Range<u64> = 0..16;
+const SEEDS: Range<u64> = 0..20;
 /// Real time after which the process of a seed is ended, as `timeout` reads it.
 const TIME_LIMIT: &str = "10m";
 
@@ -86,6 +87,7 @@ const EXPECTED: &[&str] = &[
     schedules::OVERTAKEN_WRITES,
     failover::WAITS,
     stalls::STALLS,
+    lasting::LASTING,
     quiescence::FAILOVERS,
     resubscribe::ROUNDS,
     ballast::GRANTED,

@@ -12,7 +12,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use crate::client::Pace;
 use crate::faults::Fault;
 use crate::world::World;
-use crate::{failover, formation, hints, quiescence, resubscribe, schedules, stalls};
+use crate::{failover, formation, hints, lasting, quiescence, resubscribe, schedules, stalls};
 
 /// Faults that can come any number of times, in a cluster of any size.
 pub(crate) const KINDS: [Fault; 20] = [
@@ -126,7 +126,7 @@ impl Plan {
             deletes_volumes: !loses_a_disk && !rolls_back,
             last_size: if seed % 40 == 13 { 5 } else { rng.random_range(3..=4) },
         });
-        let nodes = if seed % 10 == 3 { 5 } else { 3 };
+        let nodes = if seed % 10 == 3 || has_lasting_faults(seed) { 5 } else { 3 };
         // These seeds have three nodes.
         let has_ballast = seed % 20 == 10;
         // These seeds are short.
@@ -136,7 +136,7 @@ impl Plan {
             4 if seed % 13 < 6 => Some(Subject::FullQueues),
             4 => Some(Subject::FullQuotas),
             5 => Some(Subject::Timers),
-            6 if !has_ballast => Some(Subject::SubscriptionLimit),
+            6 if !has_ballast && !has_lasting_faults(seed) => Some(Subject::SubscriptionLimit),
             _ => None,
         };
         let schedule = schedule_of(seed, subject);
@@ -174,6 +174,10 @@ fn rolls_a_disk_back(seed: u64) -> bool {
     seed % 16 == 1
 }
 
+fn has_lasting_faults(seed: u64) -> bool {
+    seed % 80 == 19
+}
+
 fn formation_of(seed: u64) -> fn(&mut World) {
     match seed % 9 {
         0 | 4 => formation::without_one,
@@ -200,6 +204,7 @@ fn schedule_of(seed: u64, subject: Option<Subject>) -> Option<fn(&mut World)> {
         12 if subject != Some(Subject::RetainedLimit) => resubscribe::run,
         14 | 34 if subject.is_none() => schedules::overtake_a_retained_write,
         15 => failover::run,
+        19 if has_lasting_faults(seed) => lasting::run,
         _ if subject == Some(Subject::SubscriptionLimit) && seed % 2 == 1 => schedules::resend_a_claim,
         _ => return None,
     })

@@ -4,8 +4,9 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use covey_codec::QoS;
-use covey_mqtt::session::{Connected, Ended, Event, Session as _, Sessions as _};
+use covey_mqtt::session::{Connected, Ended, Event, Message, Session as _, Sessions as _};
 use covey_node::{Node, NodeSession};
 use covey_types::ShardId;
 use futures::future::join_all;
@@ -24,8 +25,10 @@ const PAUSE: Duration = Duration::from_millis(150);
 #[derive(Clone, Copy)]
 pub(crate) enum Request {
     /// A message to a durable session in each shard, until its PUBACK and all its deliveries. It also goes to a transient
-    /// session on each node without a probe.
+    /// session on each node with a lease and without a probe.
     Publish,
+    /// The same with an empty retained message, which also needs the retained group.
+    Retain,
     /// A SUBSCRIBE of a new filter, until its SUBACK.
     Subscribe,
 }
@@ -51,7 +54,8 @@ impl Probes {
             }
             probe
         };
-        let probes: Vec<_> = (0..world.machines.len()).map(spawn).collect();
+        let takes_part = |ordinal: &usize| ordinals.contains(ordinal) || world.machines[*ordinal].has_lease();
+        let probes: Vec<_> = (0..world.machines.len()).filter(takes_part).map(spawn).collect();
         world.run_until("the probes are ready", |_| probes.iter().all(|probe| probe.ready.get().is_some()));
         Self(probes)
     }
@@ -88,7 +92,11 @@ impl Probe {
         while elapsed() < time {
             let sent = elapsed();
             match request {
-                Request::Publish => publish(&mut sessions, &topic).await,
+                Request::Publish => publish(&mut sessions, message(0, &topic, QoS::AtLeastOnce, false)).await,
+                Request::Retain => {
+                    let empty = Message { payload: Bytes::new(), ..message(0, &topic, QoS::AtLeastOnce, true) };
+                    publish(&mut sessions, empty).await;
+                }
                 Request::Subscribe => subscribe(&sessions[0].session, &new_topic()).await,
             }
             waits.push(sent..elapsed());
@@ -140,8 +148,8 @@ pub(crate) async fn subscribe(session: &NodeSession, topic: &str) {
     assert!(!reasons[0].is_error(), "a probe was refused: {reasons:?}");
 }
 
-async fn publish(sessions: &mut [Connected<NodeSession>], topic: &str) {
-    sessions[0].session.publish(message(0, topic, QoS::AtLeastOnce, false), None).await;
+async fn publish(sessions: &mut [Connected<NodeSession>], message: Message) {
+    sessions[0].session.publish(message, None).await;
     for Connected { session, events, .. } in sessions {
         let Some(Event::Deliver(delivery)) = events.recv().await else { panic!("a probe was closed") };
         session.acknowledge(delivery.packet_id.unwrap());

@@ -31,6 +31,7 @@ pub(crate) fn run(world: &mut World) {
     delay_the_end_of_an_epoch(world);
     if world.machines.len() == 3 {
         hang_one_of_two_disks(world);
+        block_the_only_follower(world);
     } else {
         delay_the_successors_of_a_shard(world);
     }
@@ -130,6 +131,19 @@ fn hang_one_of_two_disks(world: &mut World) {
     rush(world);
     world.run_for(3 * PROMPT);
     assert_eq!(led_besides_meta(world, victim), led, "a leader has resigned although no other can be elected");
+    world.calm_down();
+}
+
+/// With one node down, a leader of meta that the other node cannot call keeps its term: that node could not ask for its vote.
+fn block_the_only_follower(world: &mut World) {
+    hand_over(world, GroupId::META, 1);
+    inject(world, Fault::OrderlyStop, (0, 0), now() + 3 * HANDOVER);
+    world.run_for(2 * PROMPT);
+    let term = |world: &World| world.machines[1].node().unwrap().group_status(GroupId::META).term;
+    let before = term(world);
+    inject(world, Fault::BlockOneCaller, (1, 2), now() + 2 * HANDOVER);
+    world.run_for(2 * HANDOVER);
+    assert_eq!(term(world), before, "the leader of meta has resigned although no other can be elected");
     world.calm_down();
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_types::NodeId;
 use parking_lot::RwLock;
 use tokio::time::{sleep, timeout};
 
@@ -308,5 +309,49 @@ async fn a_leader_that_cannot_connect_for_its_entries_is_replaced() {
     cluster.net.without_entries.write().insert(former);
     cluster.leader_where(GROUP, |leader| leader != former).await;
     cluster.write(GROUP, command(1, 1, 0)).await;
+    cluster.stop_all().await;
+}
+
+/// Returns five voters, of which node 4 leads.
+async fn five_voters() -> TestCluster {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    cluster.start(4, 3).await;
+    cluster.start(5, 4).await;
+    cluster.set_voters(GROUP, &members(&[(1, 0), (2, 1), (3, 2), (4, 3), (5, 4)]), &BTreeMap::new()).await;
+    cluster.converged(GROUP).await;
+    let handover = async {
+        while let leader @ (1..=3 | 5) = cluster.leader(GROUP).await {
+            cluster.cluster(leader).transfer_leader(GROUP, NodeId::new(4)).await.unwrap_or_default();
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE, handover).await.unwrap();
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_one_follower_does_not_keep_the_majority_from_an_election() {
+    let mut cluster = five_voters().await;
+    cluster.stop(3).await;
+    cluster.net.cut_pairs.write().extend([(4, 1), (4, 2)]);
+    cluster.leader_where(GROUP, |leader| leader != 4).await;
+    cluster.write(GROUP, command(1, 1, 0)).await;
+    cluster.stop_all().await;
+}
+
+/// A vote of that term for node 4 or 5 would depose the leader of the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_minority_whose_leader_resigns_keeps_its_term() {
+    let mut cluster = five_voters().await;
+    cluster.net.cut_pairs.write().extend([1, 2, 3].into_iter().flat_map(|other| [(4, other), (5, other)]));
+    eventually("the leader has a majority", || !cluster.cluster(4).leadership(GROUP).borrow().ours).await;
+    let terms = || [4, 5].map(|id| cluster.cluster(id).status(GROUP).term);
+    let before = terms();
+    // It resigns after two election timeouts at most, and campaigns after a third.
+    sleep(4 * cluster.timing.election_max).await;
+    assert_eq!(terms(), before);
+    cluster.net.cut_pairs.write().clear();
+    cluster.write(GROUP, command(1, 1, 0)).await;
+    assert_eq!(cluster.converged(GROUP).await.len(), 1);
     cluster.stop_all().await;
 }

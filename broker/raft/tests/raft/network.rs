@@ -23,6 +23,8 @@ pub(crate) struct Net {
     pub(crate) addresses: RwLock<BTreeMap<u32, SocketAddr>>,
     /// Nodes that neither reach others nor are reached.
     cut: RwLock<BTreeSet<u64>>,
+    /// Pairs of nodes that do not reach each other.
+    pub(crate) cut_pairs: RwLock<BTreeSet<(u64, u64)>>,
     /// Nodes to which a new connection neither succeeds nor fails.
     pub(crate) silent: RwLock<BTreeSet<u64>>,
     /// Nodes that get no connection for their entries; all others work.
@@ -80,7 +82,8 @@ impl Net {
 
     fn check(&self, a: u64, b: u64) -> Result<(), Status> {
         let cut = self.cut.read();
-        if cut.contains(&a) || cut.contains(&b) { Err(Status::unavailable("cut")) } else { Ok(()) }
+        let is_pair = [(a, b), (b, a)].iter().any(|pair| self.cut_pairs.read().contains(pair));
+        if is_pair || cut.contains(&a) || cut.contains(&b) { Err(Status::unavailable("cut")) } else { Ok(()) }
     }
 }
 
