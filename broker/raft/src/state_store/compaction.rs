@@ -14,8 +14,9 @@ use crate::types::StoreError;
 const SMALL_BYTES: u64 = 2 << 20;
 /// Bytes of the indexes of tables with deletions from which a full compaction is due at once. The tree reads an index into memory.
 const DELETION_INDEX_BYTES: u64 = 32 << 20;
-/// Most bytes that a leveled step writes.
-const STEP_BYTES: u64 = 512 << 20;
+/// Bytes of older rows that a usual leveled step writes. A larger step is aborted if it does not fit. With more, the checkpoints on a
+/// small volume would pile up long before it reaches its reserve.
+const STEP_BYTES: u64 = 96 << 20;
 /// Most leveled steps of a group before the next group has its turn.
 const STEPS_PER_TURN: usize = 16;
 /// A full or an aborted compaction is followed by a pause of this many times its duration, in case the size of the rows is underestimated.
@@ -64,7 +65,7 @@ impl Compaction {
             }
         }
         for _ in 0..STEPS_PER_TURN {
-            if !tables.has_room((tables.bytes() + tables.index_bytes()).min(STEP_BYTES)) {
+            if !tables.has_room((tables.bytes() + tables.index_bytes()).min(tables.unmerged_bytes() + STEP_BYTES)) {
                 break;
             }
             if !tables.compact_step()? {

@@ -52,7 +52,7 @@ impl VolumeNearlyFull {
 #[derive(Debug)]
 pub(super) struct RoomGuard {
     room: Room,
-    /// True if the next compaction must not be aborted.
+    /// True while a compaction must not be aborted.
     is_lifted: AtomicBool,
 }
 
@@ -61,9 +61,12 @@ impl RoomGuard {
         Self { room, is_lifted: AtomicBool::new(false) }
     }
 
-    /// Sets whether the next compaction may use the margin.
-    pub(super) fn set_lifted(&self, is_lifted: bool) {
-        self.is_lifted.store(is_lifted, Ordering::Relaxed);
+    /// Runs a compaction that may use the margin.
+    pub(super) fn lift_during<T>(&self, compact: impl FnOnce() -> T) -> T {
+        self.is_lifted.store(true, Ordering::Relaxed);
+        let result = compact();
+        self.is_lifted.store(false, Ordering::Relaxed);
+        result
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use lsm_tree::compaction::Leveled;
+use lsm_tree::compaction::{Leveled, PullDown};
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{
     AbstractTree as _, AnyTree, Config, DescriptorTable, Guard, KvPair, SeqNo, SequenceNumberCounter, Table,
@@ -165,6 +165,11 @@ impl Tables {
         self.tree.disk_space()
     }
 
+    /// Returns the bytes of the writes that are not merged yet. A step takes either all of them or none.
+    pub(super) fn unmerged_bytes(&self) -> u64 {
+        self.tree.current_version().l0().size()
+    }
+
     /// Returns the bytes of the indexes of all tables.
     pub(super) fn index_bytes(&self) -> u64 {
         self.tree.current_version().iter_tables().map(index_bytes).sum()
@@ -181,15 +186,27 @@ impl Tables {
         if self.compacting.is_locked() && self.tree.l0_run_count() < MOST_UNMERGED {
             return Ok(());
         }
-        while self.tree.l0_run_count() >= self.merge_from.load(Ordering::Relaxed) {
-            match self.compact_step() {
-                Ok(true) => {}
-                // The write may be one of the deletions that make room.
-                Ok(false) | Err(StoreError::NoRoomToCompact) => break,
-                Err(error) => return Err(error),
-            }
+        match self.merge_into_older_rows() {
+            Err(StoreError::NoRoomToCompact) if self.tree.l0_run_count() >= MOST_UNMERGED => self.join_writes(),
+            // The write may be one of the deletions that make room.
+            Err(StoreError::NoRoomToCompact) => Ok(()),
+            result => result,
         }
+    }
+
+    fn merge_into_older_rows(&self) -> Result<(), StoreError> {
+        while self.tree.l0_run_count() >= self.merge_from.load(Ordering::Relaxed) && self.compact_step()? {}
         if self.tree.l0_run_count() >= MOST_UNMERGED { self.compact_all() } else { Ok(()) }
+    }
+
+    /// Turns the unmerged writes into a single one. That needs room for them alone, and gets all that is left: without it the tree
+    /// takes no further write.
+    fn join_writes(&self) -> Result<(), StoreError> {
+        let _compacting = self.compacting.lock();
+        // The tree takes the result for the newest write, so none may end meanwhile.
+        let _ingesting = self.ingesting.lock();
+        self.merge_from.store(MANY_UNMERGED, Ordering::Relaxed);
+        self.guard.lift_during(|| self.change(|| self.tree.compact(Arc::new(PullDown(0, 0)), NEWEST)))
     }
 
     /// Does one step of leveled compaction. Returns `false` if none was due.
@@ -211,8 +228,6 @@ impl Tables {
     /// caller has locked `compacting`.
     fn merge(&self, compact: impl FnOnce() -> lsm_tree::Result<()>) -> Result<(), StoreError> {
         let before = self.files()?;
-        // Without this merge the tree takes no further write, so it gets all the room that is left.
-        self.guard.set_lifted(self.tree.l0_run_count() >= MOST_UNMERGED);
         let is_aborted = self.change(|| match compact() {
             Err(error) if VolumeNearlyFull::has_caused(&error) => Ok(true),
             result => result.map(|()| false),

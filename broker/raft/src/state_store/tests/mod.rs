@@ -357,7 +357,7 @@ fn a_compaction_that_runs_out_of_room_leaves_no_output_and_the_tables_in_use() {
     assert_eq!(stored(&open(dir.path())).len(), 2);
 }
 
-/// From 20 unmerged writes on, each further one first tries a merge. From 100 on, that merge may use the margin.
+/// From 20 unmerged writes on, each further one first tries a merge. At 100 they are joined, which may use the margin.
 #[test]
 fn checkpoints_go_on_while_their_merges_lack_the_room() {
     let dir = tempfile::tempdir().unwrap();
@@ -373,6 +373,32 @@ fn checkpoints_go_on_while_their_merges_lack_the_room() {
     assert!(last < 110, "{} merges have filled the volume", last - 101);
     drop(group);
     assert_eq!(stored(&open(dir.path())).len(), 101);
+}
+
+/// A volume at its reserve has no room for a second copy of the queues, and the group still applies entries.
+#[test]
+fn the_merge_that_may_use_the_margin_writes_no_merged_rows_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, body) = (open(dir.path()), noise().slice(..MIB / 4));
+    write(&group, 1, |rows| (0..16_u8).for_each(|key| rows.add([key], body.clone())));
+    group.tables().compact_all().unwrap();
+    let merged = files(&group.tables().dir().join("tables"));
+    drop(group);
+
+    let group = open_without_room(dir.path());
+    write(&group, 2, |rows| rows.delete([0]));
+    for index in 3..=260 {
+        write(&group, index, |rows| rows.put([1], index.to_string()));
+        assert_eq!(group.get(&[1]).unwrap(), Some(index.to_string().into()));
+    }
+    assert!(merged.keys().all(|table| table.exists()), "the merged rows were written again");
+    drop(group);
+
+    let group = open(dir.path());
+    let expected = stored(&group);
+    assert_eq!((expected.len(), &expected[0]), (15, &(vec![1].into(), "260".into())));
+    group.compact().unwrap();
+    assert!(stored(&group) == expected && files(&group.tables().dir().join("tables")).len() == 1);
 }
 
 #[test]
