@@ -126,11 +126,13 @@ impl Membership {
     }
 
     async fn hand_over_uncalled_meta(&self) {
-        let reports = self.ask_all().await;
+        let mut reports = self.ask_all().await;
         // A silent member delays the reports.
         if self.node.network.take_called() {
             return;
         }
+        // A member may not have noticed yet that it cannot call this node, and so cannot ask for its vote.
+        reports.values_mut().flatten().for_each(|report| report.reaches.retain(|node| *node != self.node.id()));
         self.hand_over_meta(self.electable_in_meta(&reports), &reports).await;
     }
 
