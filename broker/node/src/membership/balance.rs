@@ -13,6 +13,7 @@ use covey_types::{GroupId, NodeId, ShardId};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
+use super::handover::is_linked_to_all;
 use super::voters::preferred_leader;
 use super::{Membership, Roster};
 use crate::network::Reports;
@@ -23,13 +24,14 @@ use crate::network::Reports;
 struct Fitness(BTreeMap<NodeId, Instant>);
 
 impl Fitness {
-    /// Takes in a round of reports. A node is fit if it can lead and hears all members that this node reaches.
+    /// Takes in a round of reports. A node is fit if it can lead, and if it and each member that this node reaches can call each other.
+    /// Otherwise it would hand the shard back.
     fn note(&mut self, reports: &Reports, own: NodeId) {
         let reached = || reports.iter().filter_map(|(node, report)| Some((*node, report.as_ref()?)));
+        let members: Vec<NodeId> = reached().map(|(node, _)| node).chain([own]).collect();
         let former = std::mem::take(&mut self.0);
         for (node, report) in reached() {
-            let hears = |other: NodeId| other == node || report.reaches.contains(&other);
-            if report.can_lead && hears(own) && reached().all(|(other, _)| hears(other)) {
+            if report.can_lead && is_linked_to_all(reports, node, &members) {
                 self.0.insert(node, former.get(&node).copied().unwrap_or_else(Instant::now));
             }
         }
@@ -105,12 +107,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_gets_shards_only_after_it_was_fit_in_every_round_for_a_while() {
         let [own, taker, third] = NODES;
+        let report =
+            |can_lead, reaches: &[NodeId]| Some(Report { can_lead, reaches: reaches.to_vec(), ..Report::default() });
         let round = |can_lead, reaches: &[NodeId]| {
-            let report = Report { can_lead, reaches: reaches.to_vec(), ..Report::default() };
-            Reports::from([(taker, Some(report)), (third, Some(Report::default()))])
+            Reports::from([(taker, report(can_lead, reaches)), (third, report(false, &[own, taker]))])
         };
+        let uncalled = [(taker, report(true, &[own, third])), (third, report(false, &[own]))].into();
         let (mut fitness, fit) = (Fitness::default(), round(true, &[own, third]));
-        for unfit in [round(false, &[own, third]), round(true, &[own]), round(true, &[third]), [(taker, None)].into()] {
+        for unfit in
+            [round(false, &[own, third]), round(true, &[own]), round(true, &[third]), [(taker, None)].into(), uncalled]
+        {
             fitness.note(&unfit, own);
             for _ in 0..3 {
                 fitness.note(&fit, own);

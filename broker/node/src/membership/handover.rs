@@ -291,7 +291,7 @@ impl Membership {
 }
 
 /// Returns whether a node and each of the `others` can call each other, as far as the reports tell.
-fn is_linked_to_all(reports: &Reports, node: NodeId, others: &[NodeId]) -> bool {
+pub(super) fn is_linked_to_all(reports: &Reports, node: NodeId, others: &[NodeId]) -> bool {
     let calls =
         |from, to| reports.get(&from).and_then(Option::as_ref).is_none_or(|report| report.reaches.contains(&to));
     others.iter().all(|other| *other == node || (calls(node, *other) && calls(*other, node)))
