@@ -78,6 +78,10 @@ impl LeaderContext for NodeLeaderContext {
         Box::pin(async move { retained.read(reading).await })
     }
 
+    fn retained_index(&self) -> BoxFuture<'static, u64> {
+        Box::pin(self.retained.read_index())
+    }
+
     fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool {
         self.retained.is_replaced(topic, index, body)
     }

@@ -216,12 +216,17 @@ impl RetainedMessages {
         receiver
     }
 
+    /// Resolves to a log index that covers all writes that were committed before the call, once this node has applied it.
+    pub(crate) fn read_index(&self) -> impl Future<Output = u64> + use<> {
+        self.rounds.next()
+    }
+
     /// Returns the next slice, and the reading of the rest; `None` if that was all. The first slice is as of a point after
     /// the call (linearizable read).
     pub(crate) async fn read(&self, mut reading: Reading) -> (Vec<Publication>, Option<Reading>) {
         let as_of = match reading.as_of {
             Some(index) => index,
-            None => self.rounds.next().await,
+            None => self.read_index().await,
         };
         let (found, after) = loop {
             let admitted = OptionFuture::from(reading.pace.as_ref().map(|(pace, user)| pace.admit(*user))).await;

@@ -20,6 +20,8 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn meta_applied(&self) -> u64;
     /// Reads the next slice of retained messages; the second value is the reading of the rest, `None` if that was all.
     fn read_retained(&self, reading: Reading) -> BoxFuture<'static, (Vec<Publication>, Option<Reading>)>;
+    /// Resolves to an index of the retained group that covers all writes before the call, once this node has applied it.
+    fn retained_index(&self) -> BoxFuture<'static, u64>;
     /// Returns whether a later write has replaced or deleted the retained message of a live copy. This node must have applied `index`.
     fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool;
     /// Publishes a will, retrying; returns when every shard and peer that it matched has answered. Receivers deduplicate

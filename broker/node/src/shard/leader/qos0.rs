@@ -2,7 +2,8 @@
 //! messages of a new subscription wait (docs/adr/0034-retained-order.md).
 //!
 //! Invariants: the live copy of a retained message is held while retained messages are on their way to the session, and all later
-//! QoS 0 messages of that session are held behind it. A live copy that would follow a newer retained message is dropped.
+//! QoS 0 messages of that session are held behind it. A live copy that would follow a newer retained message is dropped, also if
+//! a former leader has read that message, or if it was read for a former connection.
 //! At a limit of bytes or time the held ones are sent. They may then overtake retained messages, or exceed what their link takes.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -10,10 +11,11 @@ use std::mem::take;
 use std::time::Duration;
 
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{Publication, Qos0Receivers, Session, SessionId};
+use covey_core::shard::{Publication, Qos0Receivers, Session, SessionId, ShardState};
 use covey_mqtt::budget::{Budget, Charge};
 use covey_types::{InboxSeq, Knob, OwnerEpoch};
-use tokio::time::Instant;
+use futures::future::{BoxFuture, FutureExt as _};
+use tokio::time::{Instant, timeout};
 
 use super::{Leader, Term, send};
 use crate::membership::FormatLevel;
@@ -84,8 +86,12 @@ fn receivers_of_one_frame(receivers: &[Receiver]) -> usize {
 pub(super) struct HeldCopies {
     /// Sessions with held messages.
     sessions: HashMap<SessionId, Held>,
-    /// By session: its connection, and the highest retained index of a retained message that was proposed for that.
-    newest_retained: HashMap<SessionId, (OwnerEpoch, u64)>,
+    /// By session: the highest retained index of a retained message that was proposed for any of its connections.
+    newest_retained: HashMap<SessionId, u64>,
+    /// Highest retained index that any session may have from a former leader. The log does not record it.
+    inherited: u64,
+    /// Resolves to that index. Live copies are held until it has.
+    inheriting: Option<BoxFuture<'static, u64>>,
     /// Counts the held messages of all sessions.
     window: Budget,
 }
@@ -115,8 +121,20 @@ struct HeldCopy {
 }
 
 impl HeldCopies {
-    pub(super) fn new() -> Self {
-        Self { sessions: HashMap::new(), newest_retained: HashMap::new(), window: Budget::new(MAX_ALL_HELD_BYTES) }
+    /// `retained_index` resolves to a read index of the retained group; `None` if the shard has no sessions.
+    pub(super) fn new(retained_index: Option<BoxFuture<'static, u64>>) -> Self {
+        // A node that cannot reach the retained group must not delay the copies of other nodes for its whole term.
+        let inheriting =
+            retained_index.map(|index| timeout(MAX_HELD_TIME, index).map(Result::unwrap_or_default).boxed());
+        let (sessions, newest_retained, inherited) = Default::default();
+        Self { sessions, newest_retained, inherited, inheriting, window: Budget::new(MAX_ALL_HELD_BYTES) }
+    }
+
+    /// Resolves once, to the argument of [`Leader::on_inherited`], and from then on to `None`. Cancel safe.
+    pub(super) async fn inherit(&mut self) -> Option<u64> {
+        let index = self.inheriting.as_mut()?.await;
+        self.inheriting = None;
+        Some(index)
     }
 
     /// Returns whether no message waits for [`Leader::release_copies`].
@@ -125,10 +143,10 @@ impl HeldCopies {
     }
 
     /// Notes retained messages that are proposed for a session, and drops the held copies that they replace. Returns their number.
-    pub(super) fn note_retained(&mut self, id: SessionId, owner: OwnerEpoch, messages: &[Publication]) -> usize {
+    pub(super) fn note_retained(&mut self, id: SessionId, messages: &[Publication]) -> usize {
         let Some(newest) = messages.iter().filter_map(|message| message.retained_index).max() else { return 0 };
-        let known = self.newest_retained.entry(id).or_insert((owner, newest));
-        *known = (owner, newest).max(*known);
+        let known = self.newest_retained.entry(id).or_default();
+        *known = newest.max(*known);
         let Some(held) = self.sessions.get_mut(&id) else { return 0 };
         let indexes: BTreeMap<_, _> = messages.iter().map(|message| (&message.topic, message.retained_index)).collect();
         let before = held.copies.len();
@@ -137,15 +155,24 @@ impl HeldCopies {
         before - held.copies.len()
     }
 
-    /// Forgets a connection that has ended or lost its session.
+    /// Drops the held messages of a connection that has ended or lost its session.
     pub(super) fn close(&mut self, id: SessionId, owner: OwnerEpoch) {
         if self.sessions.get(&id).is_some_and(|held| held.owner <= owner) {
             self.sessions.remove(&id);
         }
-        if self.newest_retained.get(&id).is_some_and(|(known, _)| *known <= owner) {
-            self.newest_retained.remove(&id);
+    }
+
+    /// Forgets the sessions that have ended, once they are most of those that it knows.
+    pub(super) fn forget_ended(&mut self, state: &ShardState) {
+        if self.newest_retained.len() > 2 * state.session_count() {
+            self.newest_retained.retain(|id, _| state.session(*id).is_some());
             self.newest_retained.shrink_if_sparse();
         }
+    }
+
+    /// Returns whether the session may have got a retained message, of any topic, that is newer than this retained index.
+    fn has_retained_after(&self, id: SessionId, index: u64) -> bool {
+        index < self.inherited || self.newest_retained.get(&id).is_some_and(|newest| index < *newest)
     }
 
     fn has_room(&self, id: SessionId) -> bool {
@@ -271,8 +298,7 @@ impl Leader {
     /// Returns `false` if the message is held for this receiver, or dropped.
     fn may_send_now(&self, term: &mut Term, receiver: &Receiver, message: &Qos0<'_>) -> bool {
         let Some(id) = receiver.session else { return true };
-        let is_late = |index: &u64| term.held.newest_retained.get(&id).is_some_and(|(_, newest)| index < newest);
-        let late = message.retained_index.filter(is_late);
+        let late = message.retained_index.filter(|index| term.held.has_retained_after(id, *index));
         if late.is_some_and(|index| self.context.is_replaced(message.topic, index, message.body)) {
             self.context.on_outdated();
             return false;
@@ -294,6 +320,21 @@ impl Leader {
         }
         term.held.hold(id, receiver.clone(), message, behind);
         false
+    }
+
+    /// Notes the highest retained index that former leaders may have read, and drops the held copies that were replaced up to it.
+    pub(super) fn on_inherited(&self, term: &mut Term, inherited: u64) {
+        term.held.inherited = inherited;
+        for held in term.held.sessions.values_mut() {
+            held.copies.retain(|copy| {
+                let late = copy.retained_index.filter(|index| *index < inherited);
+                let is_outdated = late.is_some_and(|index| self.context.is_replaced(&copy.topic, index, &copy.body));
+                if is_outdated {
+                    self.context.on_outdated();
+                }
+                !is_outdated
+            });
+        }
     }
 
     /// Sends the held messages whose retained messages are sent.
@@ -325,10 +366,10 @@ impl Leader {
     }
 }
 
-/// Returns a sequence number behind all retained messages of the inbox; `None` while more are being read or committed, or
-/// if no holder is attached.
+/// Returns a sequence number behind all retained messages of the inbox; `None` while more are being read or committed,
+/// while those of former leaders are unknown, or if no holder is attached.
 fn end_of_retained(term: &Term, id: SessionId, session: &Session) -> Option<InboxSeq> {
-    if term.readings.is_reading(&session.profile.client) {
+    if term.held.inheriting.is_some() || term.readings.is_reading(&session.profile.client) {
         return None;
     }
     term.deliveries.link_of(id).map(|_| session.inbox.end_of_retained())
@@ -350,7 +391,7 @@ mod tests {
 
     #[test]
     fn the_late_end_of_a_connection_drops_no_message_of_the_next_one() {
-        let (mut held, former) = (HeldCopies::new(), OwnerEpoch::FIRST);
+        let (mut held, former) = (HeldCopies::new(None), OwnerEpoch::FIRST);
         hold(&mut held, former);
         hold(&mut held, former.next());
         held.close(1, former);
@@ -359,9 +400,23 @@ mod tests {
         assert!(held.is_empty());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_cannot_reach_the_retained_group_stops_waiting_for_it() {
+        let (mut held, began) = (HeldCopies::new(Some(std::future::pending().boxed())), Instant::now());
+        assert_eq!((held.inherit().await, began.elapsed()), (Some(0), MAX_HELD_TIME));
+        assert_eq!(held.inherit().await, None);
+    }
+
+    #[test]
+    fn the_retained_indexes_of_ended_sessions_are_released() {
+        let mut held = HeldCopies { newest_retained: (0..20_000).map(|id| (id, 9)).collect(), ..HeldCopies::new(None) };
+        held.forget_ended(&ShardState::default());
+        assert_eq!(held.newest_retained.capacity(), 0);
+    }
+
     #[test]
     fn a_queue_that_was_long_keeps_no_memory_for_that() {
-        let mut held = HeldCopies::new();
+        let mut held = HeldCopies::new(None);
         (0..4000).for_each(|_| hold(&mut held, OwnerEpoch::FIRST));
         let queue = held.sessions.get_mut(&1).unwrap();
         assert_eq!(queue.take_oldest(3999).len(), 3999);

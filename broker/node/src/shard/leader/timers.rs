@@ -115,6 +115,7 @@ impl Leader {
         self.watch_memory(term, &state);
         self.watch_users(term, &state);
         term.deliveries.forget_ended(&state);
+        term.held.forget_ended(&state);
         drop(state);
         self.publish_wills(term);
         self.continue_sweep(term);

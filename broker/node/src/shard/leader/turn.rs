@@ -32,6 +32,8 @@ pub(super) enum Input {
     Completed(Completed),
     Step(Step),
     Slice(Slice),
+    /// Former leaders have read no retained message with a higher index.
+    Inherited(u64),
     Loaded(Consumer, Loaded),
     Will(Progress),
     Audit(Option<audit::Doubtful>),
@@ -92,6 +94,7 @@ impl Leader {
             Input::Completed(completed) => return self.on_completed(term, completed),
             Input::Step(step) => return self.on_step(term, step),
             Input::Slice(slice) => self.on_slice_read(term, slice),
+            Input::Inherited(index) => self.on_inherited(term, index),
             Input::Loaded(consumer, loaded) => self.on_loaded(term, consumer, &loaded),
             Input::Will(progress) => self.on_will(term, progress),
             Input::Audit(answer) => audit::on_answer(term, answer),

@@ -388,7 +388,7 @@ impl Leader {
         }
         reader.proposed = reader.proposed.plus(size);
         term.readings.proposed += size.messages;
-        (0..term.held.note_retained(id, rest.owner, &messages)).for_each(|_| self.context.on_outdated());
+        (0..term.held.note_retained(id, &messages)).for_each(|_| self.context.on_outdated());
         let (client, owner, filter) = ((*rest.client).into(), rest.owner, (*rest.filter).into());
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
         let bytes = usize::try_from(size.bytes).unwrap_or_default() + MESSAGE_BYTES * size.messages;

@@ -70,6 +70,10 @@ impl LeaderContext for Fake {
         Box::pin(std::future::pending())
     }
 
+    fn retained_index(&self) -> BoxFuture<'static, u64> {
+        Box::pin(std::future::pending())
+    }
+
     fn is_replaced(&self, _: &str, _: u64, _: &[u8]) -> bool {
         false
     }

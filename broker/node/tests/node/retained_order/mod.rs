@@ -1,6 +1,8 @@
 //! Order of retained and live copies between nodes. Node 0 leads the retained group, node 2 has the writer, and node 1 reads
 //! for a durable and a transient subscriber. A cut in one direction holds back what one of the others sends to node 1.
 
+mod inherited;
+
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
