@@ -75,6 +75,7 @@ fn describe(survey: &Survey) -> String {
 Recovery continues the cluster with the disk of {name} alone.
 Kept: all sessions, subscriptions, queued and retained messages on this disk.
 Lost: what was acknowledged while {name} was down or behind, and is only on the former disks of {others}.
+Under load even a healthy node is up to 75 ms behind.
 A former disk of {others} that comes back later is emptied.
 ",
         disks.join("\n")

@@ -27,6 +27,8 @@ use crate::usage::ClusterUsage;
 
 /// A replica that lacks at most this many entries counts as in sync.
 const IN_SYNC_LAG: u64 = 100;
+// A rollout must not wait for a follower that only awaits its next batch.
+const _: () = assert!(IN_SYNC_LAG >= 2 * covey_raft::BATCH_ENTRIES);
 /// Time for the ends of drained connections when the node stops: a will waits up to 4 s, and its commit may take an election.
 const DEFERRED_ENDS: Duration = Duration::from_secs(6);
 /// Time for other nodes to take over leaderships when the node stops.

@@ -5,7 +5,6 @@
 //! follower holds its answers back.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use covey_types::Knob;
 use tokio::sync::{Mutex, watch};
@@ -17,20 +16,20 @@ const STEP_BYTES: Knob<u64> = Knob::new(8 << 20, 4 << 10);
 /// How far the log of a group has come since the start. The log store updates it.
 #[derive(Debug, Default)]
 pub(super) struct LogProgress {
-    /// Bytes of all appended entries.
-    pub(super) appended: AtomicU64,
-    /// The part of `appended` that the writer has finished.
+    pub(super) tail: watch::Sender<Tail>,
+    /// The part of [`Tail::bytes`] that the writer has finished.
     pub(super) synced: watch::Sender<u64>,
-    /// Highest index that this node knows as committed.
-    pub(super) committed: AtomicU64,
 }
 
-/// The [`LogProgress`] at the end of a step.
+/// The end of a group's log.
 #[derive(Debug, Default, Clone, Copy)]
-struct Step {
-    appended: u64,
-    /// Later entries are not awaited: their commit may need further entries.
-    committed: u64,
+pub(super) struct Tail {
+    /// Bytes of all appended entries.
+    pub(super) bytes: u64,
+    /// Index of the entry that was appended last.
+    pub(super) last: u64,
+    /// Highest index that this node knows as committed.
+    pub(super) committed: u64,
 }
 
 /// The entries of a group that wait for the disk or for the state machine.
@@ -41,8 +40,8 @@ pub(super) struct Backlog {
     applied: watch::Receiver<u64>,
     /// Ends all waits.
     stop: CancellationToken,
-    /// The last step that has ended.
-    step: Mutex<Step>,
+    /// The log at the end of the last step.
+    step: Mutex<Tail>,
 }
 
 impl Backlog {
@@ -53,17 +52,18 @@ impl Backlog {
     /// Waits until the group may take further entries, or the node stops. Cancel safe.
     pub(super) async fn room(&self) {
         let mut step = self.step.lock().await;
-        let now = Step { appended: self.log.appended.load(Relaxed), committed: self.log.committed.load(Relaxed) };
-        if now.appended - step.appended >= STEP_BYTES.get() {
+        let now = *self.log.tail.borrow();
+        if now.bytes - step.bytes >= STEP_BYTES.get() {
             // This wait is rare. The box keeps the future of `room` small, which callers create for every entry.
             Box::pin(self.stop.run_until_cancelled(self.complete(*step))).await;
             *step = now;
         }
     }
 
-    /// Waits until the entries of a step are synced, and applied as far as they were committed. An error means that the group has ended.
-    async fn complete(&self, step: Step) {
-        drop(self.log.synced.subscribe().wait_for(|synced| *synced >= step.appended).await);
+    /// Waits until the entries of a step are synced, and applied as far as they were committed: the commit of later ones may need further
+    /// entries. An error means that the group has ended.
+    async fn complete(&self, step: Tail) {
+        drop(self.log.synced.subscribe().wait_for(|synced| *synced >= step.bytes).await);
         drop(self.applied.clone().wait_for(|applied| *applied >= step.committed).await);
     }
 }

@@ -11,17 +11,19 @@
 //! Heartbeats and election timeouts cover whatever this does not, for example a leader that was never reached. Therefore they can
 //! be long, and an idle group costs little (docs/adr/0016-failure-detector.md, docs/adr/0069-failures-during-a-handover.md).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_types::{NodeId, Ordinal};
+use futures::FutureExt as _;
 use futures::future::join;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
-use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::detector::{Detector, SUSPICION};
 use super::formation::founder;
@@ -34,6 +36,36 @@ use super::types::Leadership;
 const TURN: Duration = Duration::from_millis(100);
 /// Turns of each voter. After that the election timeout decides.
 const ROUNDS: u32 = 3;
+
+/// Candidates whose Pre-Vote has shown an older log than that of this node, each with the time of its request.
+///
+/// A spare follower usually lacks the last entries (docs/adr/0077-spare-followers.md). The next voter need not wait for the end of its turn.
+#[derive(Debug, Default)]
+pub(super) struct Laggards(watch::Sender<BTreeMap<NodeId, Instant>>);
+
+impl Laggards {
+    /// Time for which a request counts. Of three voters, a candidate repeats it every second turn.
+    const MEMORY: Duration = TURN.saturating_mul(3);
+
+    fn note(&self, candidate: NodeId) {
+        self.0.send_modify(|asked| {
+            asked.retain(|_, at| at.elapsed() < Self::MEMORY);
+            asked.insert(candidate, Instant::now());
+        });
+    }
+
+    /// Waits for a turn of each of these voters, or until all of them are laggards.
+    async fn await_turns_of(&self, voters: &[NodeId]) {
+        let lags = |asked: &BTreeMap<_, Instant>, voter| asked.get(voter).is_some_and(|at| at.elapsed() < Self::MEMORY);
+        let mut asked = self.0.subscribe();
+        let all_lag = asked.wait_for(|asked| voters.iter().all(|voter| lags(asked, voter)));
+        drop(timeout(turns(voters.len()), all_lag).await);
+    }
+}
+
+fn turns(count: usize) -> Duration {
+    TURN.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
+}
 
 /// Campaigns if the group is new, and then watches the node on which this replica depends. Ends when the group stops.
 pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
@@ -68,7 +100,7 @@ pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
             biased;
             changed = ballot.changed() => changed.is_ok(),
             changed = transfer.changed() => changed.is_ok(),
-            campaigned = group.campaign(vote, 1, 1), if is_deposed => {
+            campaigned = sleep(TURN).then(|()| group.campaign(vote, 1)), if is_deposed => {
                 won = None;
                 campaigned.is_ok()
             }
@@ -182,12 +214,14 @@ impl Group {
         // The groups of one leader are spread over the others.
         let first = usize::from(self.id.get()) % voters.len().max(1);
         voters.rotate_left(first);
-        let turns = (0..).zip(&voters).find(|(_, voter)| **voter == node).map(|(turns, _)| turns);
-        let (Some(turns), Ok(all)) = (turns, u32::try_from(voters.len())) else { return Ok(()) };
+        let Some(before) = voters.iter().position(|voter| *voter == node).and_then(|place| voters.get(..place)) else {
+            return Ok(());
+        };
         if vote.leader_id.term > 0 {
             tracing::info!(group = %self.id, leader = %gone, "lost the connection to the leader; starting an election");
         }
-        self.campaign(vote, turns, all).await
+        self.laggards.await_turns_of(before).await;
+        self.campaign(vote, voters.len()).await
     }
 
     /// Stops honouring the lease of the leader that has this vote.
@@ -211,23 +245,26 @@ impl Group {
             self.release(own).await?;
         }
         self.heard.await_verdict().await;
+        let last_of_candidate = request.last_log_id;
         let mut response = self.raft.pre_vote(request).await.map_err(|_| Fatal::Stopped)?;
+        if last_of_candidate < response.last_log_id {
+            self.laggards.note(candidate.node_id);
+        }
         // The engines of a quiescent group take the lease of its leader for expired.
         let leads = self.leadership.borrow().ours && self.quiescence.has_lease();
         response.vote_granted &= !leads && !self.heard.is_recent();
         Ok(response)
     }
 
-    /// Waits for `turns` turns, and then campaigns once in `all` turns while this node's vote is `vote`.
-    async fn campaign(&self, vote: Vote, turns: u32, all: u32) -> Result<(), Fatal<Types>> {
-        sleep(TURN * turns).await;
+    /// Campaigns now, and then once in `all` turns, while this node's vote is `vote`.
+    async fn campaign(&self, vote: Vote, all: usize) -> Result<(), Fatal<Types>> {
         for _ in 0..ROUNDS {
             // Another vote: somebody is elected, or about to be.
             if self.vote().await? != vote {
                 break;
             }
             self.raft.trigger().elect(true).await?;
-            sleep(TURN * all).await;
+            sleep(turns(all)).await;
         }
         Ok(())
     }
@@ -239,5 +276,29 @@ impl Group {
         let (answer, vote) = oneshot::channel();
         self.raft.external_request(move |state| _ = answer.send(*state.vote_ref())).await?;
         vote.await.map_err(|_| Fatal::Stopped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_voter_skips_the_turns_of_candidates_that_have_just_shown_an_older_log() {
+        let (laggards, [first, second]) = (Laggards::default(), [1, 2].map(NodeId::new));
+        let wait = async |voters: &[NodeId]| {
+            let began = Instant::now();
+            laggards.await_turns_of(voters).await;
+            began.elapsed()
+        };
+        let ask = async {
+            sleep(TURN / 10).await;
+            laggards.note(first);
+        };
+        assert_eq!(join(wait(&[first]), ask).await.0, TURN / 10);
+        assert_eq!(wait(&[first]).await, Duration::ZERO);
+        assert_eq!(wait(&[first, second]).await, TURN * 2);
+        sleep(Laggards::MEMORY).await;
+        assert_eq!(wait(&[first]).await, TURN);
     }
 }

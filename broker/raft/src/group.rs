@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use super::backlog::Backlog;
 use super::driver::{Driver, GroupMachine, Progress};
+use super::failover::Laggards;
 use super::heard::Heard;
 use super::leadership::{Ballot, Transfer, Watcher};
 use super::log_store::LogStore;
@@ -64,6 +65,8 @@ pub(super) struct Group {
     pub(super) warned_of_snapshot: Mutex<Option<Instant>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
+    /// Candidates that cannot get the vote of this node.
+    pub(super) laggards: Laggards,
     /// Replaces the heartbeats of the engine while the group is idle.
     pub(super) quiescence: Arc<Quiescence>,
     /// The longest election timeout.
@@ -92,6 +95,20 @@ pub(super) struct GroupParts {
     pub(super) tracker: TaskTracker,
     /// Watches them.
     pub(super) supervisor: Supervisor,
+}
+
+impl GroupParts {
+    fn factory(
+        &self,
+        group: GroupId,
+        log: &LogStore,
+        transfer: watch::Receiver<Option<Transfer>>,
+        serves_reads: bool,
+    ) -> Factory {
+        let (context, rate, log) = (Arc::clone(&self.context), Arc::clone(&self.rate), log.progress());
+        let (snapshot_timeout, marks) = (self.snapshot_timeout, Arc::default());
+        Factory { context, group, rate, snapshot_timeout, marks, log, transfer, serves_reads }
+    }
 }
 
 /// Options that the groups use while they run.
@@ -171,15 +188,14 @@ impl Group {
         log.align_with(applied).await.map_err(|error| failed(chain(&error)))?;
         let machine = driver.machine();
         let backlog = Arc::new(Backlog::new(log.progress(), progress.applied.subscribe(), parts.context.stop.clone()));
-        let (context, rate, marks) = (Arc::clone(&parts.context), Arc::clone(&parts.rate), Arc::default());
-        let snapshot_timeout = parts.snapshot_timeout;
-        let factory = Factory { context, group: id, rate, snapshot_timeout, marks: Arc::clone(&marks), serves_reads };
+        let transfer = watch::Sender::new(None);
+        let factory = parts.factory(id, &log, transfer.subscribe(), serves_reads);
+        let marks = Arc::clone(&factory.marks);
         // Before this returns, openraft applies the log again: from the position of the state store up to the last
         // entry that was known to be committed.
         let raft = Raft::new(parts.context.node, Arc::clone(&parts.config), factory, log, driver);
         let raft = raft.await.map_err(|error| failed(error.to_string()))?;
         let (proposals, queue) = mpsc::unbounded_channel();
-        let transfer = watch::Sender::new(None);
         let (ballot_sender, ballot) = watch::channel(Ballot::of(&raft.server_metrics().borrow_watched()));
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         // Both may end before the node stops, together with their engine.
@@ -213,6 +229,7 @@ impl Group {
             lacked_room: Mutex::default(),
             warned_of_snapshot: Mutex::default(),
             heard: Arc::new(Heard::new(election_max)),
+            laggards: Laggards::default(),
             quiescence,
             election_max,
             marks,

@@ -72,6 +72,7 @@ use retention::Volume;
 use state_store::StateStore;
 
 pub use leadership::{unless_replaced, until_replaced};
+pub use network::pacing::BATCH_ENTRIES;
 pub use network::transfer_time;
 pub use proposals::Pipeline;
 pub use recovery::take_over;

@@ -9,7 +9,6 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use covey_log::segment::{self, Log, Record};
@@ -136,7 +135,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            self.progress.committed.store(committed.index, Relaxed);
+            self.progress.tail.send_modify(|tail| tail.committed = committed.index);
             self.submit_unwaited(Record::Committed { group: self.group, data: encode(&committed)? });
         }
         Ok(())
@@ -161,8 +160,9 @@ impl RaftLogStorage<Types> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         };
-        let (progress, bytes) = (self.progress(), encoded.iter().map(|entry| entry.len() as u64).sum());
-        progress.appended.fetch_add(bytes, Relaxed);
+        let (progress, bytes) = (self.progress(), encoded.iter().map(|entry| entry.len() as u64).sum::<u64>());
+        let last = first_index + encoded.len() as u64 - 1;
+        progress.tail.send_modify(|tail| (tail.bytes, tail.last) = (tail.bytes + bytes, last));
         let record = Record::Entries { group: self.group, first_index, entries: encoded };
         let done = Box::new(move |result: Result<(), segment::Error>| {
             progress.synced.send_modify(|synced| *synced += bytes);

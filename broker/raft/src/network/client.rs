@@ -23,17 +23,20 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
+use super::super::backlog::LogProgress;
 use super::super::driver::{Snapshot, blocking};
 use super::super::group::NodeContext;
+use super::super::leadership::Transfer;
 use super::super::raft::{Append, Types, Vote, decode, encode, encode_append};
 use super::super::retention::Marks;
 use super::super::snapshot::Frames;
 use super::super::state_store::View;
 use super::super::types::{Member, Purpose};
 use super::heartbeat::HeartbeatStream;
+use super::pacing::Pacer;
 use super::pipeline::{Appended, Closing, Outgoing, Window, incoming};
 use super::rate::Rate;
-use super::wire::StreamReply;
+use super::wire::decode_stream_reply;
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 
 /// Pause after a peer was not reachable.
@@ -54,7 +57,11 @@ pub(in super::super) struct Factory {
     pub(in super::super) snapshot_timeout: Duration,
     /// Shared with the upkeep of the log.
     pub(in super::super) marks: Arc<Marks>,
-    /// Whether followers are told of each commit at once.
+    /// How far the log is appended and committed.
+    pub(in super::super) log: Arc<LogProgress>,
+    /// Last transfer of the leadership that this node has begun.
+    pub(in super::super) transfer: watch::Receiver<Option<Transfer>>,
+    /// Whether all followers get each entry and each commit at once.
     pub(in super::super) serves_reads: bool,
 }
 
@@ -259,16 +266,16 @@ impl Client {
 
 /// Decodes a reply, or returns the error that it contains.
 pub(super) fn read_reply<T: DeserializeOwned>(reply: &proto::RaftReply) -> Result<T, RpcError> {
-    if reply.error.is_empty() {
-        decode(&reply.payload).map_err(|error| network(&error))
-    } else {
-        Err(network(&reply.error))
-    }
+    decode(payload_of(reply)?).map_err(|error| network(&error))
+}
+
+fn payload_of(reply: &proto::RaftReply) -> Result<&[u8], RpcError> {
+    if reply.error.is_empty() { Ok(&reply.payload) } else { Err(network(&reply.error)) }
 }
 
 /// Decodes an answer on a stream `Append`.
 pub(super) fn read_appended(reply: &proto::RaftReply) -> Appended {
-    Ok(read_reply::<StreamReply>(reply)?.map_err(Into::into))
+    decode_stream_reply(payload_of(reply)?).map_err(|error| network(&error))
 }
 
 fn body<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
@@ -293,12 +300,22 @@ impl NetStreamAppend<Types> for Client {
                 Ok(futures::stream::iter([Ok(answer)]).boxed())
             });
         }
-        let window = Window::new(input);
+        let Factory { log, transfer, serves_reads, .. } = &self.factory;
+        let pacer = (!serves_reads).then(|| Pacer::new(Arc::clone(log), transfer.clone()));
+        let window = match pacer.clone() {
+            Some(pacer) => Window::new(pacer.pace(input)),
+            None => Window::new(input),
+        };
         let empty = self.request(KIND_APPEND, Bytes::new());
-        let requests = Outgoing::new(Arc::clone(&window), empty, self.factory.serves_reads);
+        let requests = Outgoing::new(Arc::clone(&window), empty, *serves_reads);
         let window = Closing::new(window);
         Box::pin(async move {
-            let replies: BoxStream<'s, Appended> = self.open_append(requests, window).await?;
+            let note = move |answer: &Appended| {
+                if let (Some(pacer), Ok(Ok(Some(matched)))) = (&pacer, answer) {
+                    pacer.on_answer(matched.index);
+                }
+            };
+            let replies: BoxStream<'s, Appended> = self.open_append(requests, window).await?.inspect(note).boxed();
             Ok(replies)
         })
     }

@@ -8,6 +8,7 @@
 pub(super) mod client;
 pub(super) mod forward;
 pub(super) mod heartbeat;
+pub(super) mod pacing;
 mod pipeline;
 pub(super) mod rate;
 pub(super) mod server;

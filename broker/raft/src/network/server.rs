@@ -22,7 +22,7 @@ use super::super::driver::{Snapshot, blocking};
 use super::super::group::{Group, chain};
 use super::super::raft::{Append, DecodeError, SnapshotMeta, Types, Vote, decode, decode_append, encode};
 use super::super::snapshot::{Receiver, meta_of};
-use super::wire::{Coalesced, Confirmed, HeartbeatReply, StreamReply, decode_vote_request};
+use super::wire::{Coalesced, Confirmed, HeartbeatReply, decode_vote_request, encode_stream_reply};
 use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 use crate::types::StoreError;
 
@@ -41,7 +41,11 @@ fn stopped(error: &impl ToString) -> Status {
 }
 
 fn reply<T: Serialize>(value: &T) -> Result<proto::RaftReply, Status> {
-    let payload = encode(value).map_err(|error| Status::internal(error.to_string()))?;
+    reply_with(encode(value))
+}
+
+fn reply_with(encoded: Result<Bytes, DecodeError>) -> Result<proto::RaftReply, Status> {
+    let payload = encoded.map_err(|error| Status::internal(error.to_string()))?;
     Ok(proto::RaftReply { payload, error: String::new() })
 }
 
@@ -122,7 +126,7 @@ where
         if !matches!(result, Err(AppendError::HigherVote(_))) {
             heard.note();
         }
-        reply::<StreamReply>(&result.map_err(Into::into))
+        reply_with(encode_stream_reply(result))
     };
     // The answers wait, and not the requests: unread ones would count in the window of the connection, which the other groups share.
     let backlog = Arc::clone(&group.backlog);

@@ -24,6 +24,8 @@ use crate::network::{Net, Service, Wire};
 
 pub(crate) const GROUP: GroupId = GroupId::META;
 pub(crate) const OTHER: GroupId = GroupId::shard(ShardId::new(0));
+/// A group that serves no reads, like a shard of a broker. Only some tests have it.
+pub(crate) const UNREAD: GroupId = GroupId::shard(ShardId::new(1));
 /// Long enough for a machine that is busy with other tests.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -49,6 +51,7 @@ pub(crate) struct ListMachine {
     contents: Arc<Mutex<Contents>>,
     pause: Pause,
     on_load: Option<Hook>,
+    serves_reads: bool,
 }
 
 /// Code of a test that a machine calls.
@@ -87,6 +90,10 @@ impl StateMachine for ListMachine {
     }
 
     fn on_readable(&mut self) {}
+
+    fn serves_reads(&self) -> bool {
+        self.serves_reads
+    }
 
     fn load(
         &mut self,
@@ -230,7 +237,8 @@ impl TestCluster {
             self.groups.iter().map(|group| (*group, Arc::default())).collect();
         let machines = contents.iter().map(|(group, contents)| {
             let (pause, on_load) = (Arc::clone(&applies), self.on_last_load.clone().filter(|_| *group == OTHER));
-            let machine = ListMachine { seen: BTreeSet::new(), contents: Arc::clone(contents), pause, on_load };
+            let (contents, serves_reads) = (Arc::clone(contents), *group != UNREAD);
+            let machine = ListMachine { seen: BTreeSet::new(), contents, pause, on_load, serves_reads };
             (*group, Box::new(machine) as Box<dyn StateMachine>)
         });
         let (fatal, failed) = (Arc::clone(&self.fatal), Arc::clone(&self.fatal));

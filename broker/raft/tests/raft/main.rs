@@ -15,5 +15,6 @@ mod harness;
 mod lifecycle;
 mod members;
 mod network;
+mod pacing;
 mod quiescence;
 mod snapshots;
