@@ -17,5 +17,6 @@ pub mod recovery;
 mod run;
 pub mod sampling;
 mod sys;
+mod volume;
 
 pub use run::{Error, Options, ordinal_of, run};

@@ -1,19 +1,15 @@
 //! Samples gauges from the node at intervals. Counters are updated where the event happens.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_log::segment::Log;
-use covey_log::space::Space;
-use covey_log::spare;
 use covey_node::{DurableTotals, MemoryKind, MemoryUse, Node};
 use covey_peer::Tls;
 use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
 
 use crate::client_port::ClientPort;
 use crate::metrics::{Label as _, Metrics, SessionKind, SessionState, gauge_value};
@@ -29,8 +25,6 @@ pub(crate) struct Sampling {
     pub(crate) tls: Tls,
     /// Source of the size of the log.
     pub(crate) log: Log,
-    /// Data directory whose volume is measured.
-    pub(crate) data: PathBuf,
     /// Ports for clients.
     pub(crate) ports: Vec<ClientPort>,
 }
@@ -39,16 +33,12 @@ impl Sampling {
     /// Runs until shutdown.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let (mut groups, mut durables) = (GroupSeries::default(), DurableTotals::default());
-        let mut is_nearly_full = false;
         let limits = &self.node.config().mqtt;
         self.metrics.clients.limit.set(i64::from(limits.max_connections));
         self.metrics.messages.retained_bytes_limit.set(gauge_value(limits.max_retained_bytes));
         self.metrics.messages.buffered_bytes_limit.set(gauge_value(limits.max_buffered_bytes));
         loop {
             self.read(&mut groups, &mut durables);
-            // First, so that the file is no step in the trend of the free space.
-            self.keep_spare().await;
-            self.look_at_volume(&mut is_nearly_full).await;
             if shutdown.run_until_cancelled(sleep_period(SAMPLE)).await.is_none() {
                 return;
             }
@@ -95,38 +85,6 @@ impl Sampling {
             }
         }
         self.metrics.storage.log_bytes.set(gauge_value(self.log.metrics().bytes));
-    }
-
-    /// Makes the spare file if it is missing and the volume has room for it.
-    async fn keep_spare(&self) {
-        let (data, config) = (self.data.clone(), self.node.config().storage.clone());
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || spare::keep(&data, &config)).await {
-            // Some file systems cannot allocate ahead, so this may fail each time.
-            debug!(%error, "failed to make the spare file");
-        }
-    }
-
-    /// Samples the free space, and has the node refuse messages while less than the reserve is free.
-    async fn look_at_volume(&self, was_nearly_full: &mut bool) {
-        let data = self.data.clone();
-        // A network file system asks its server.
-        let Ok(Ok(space)) = tokio::task::spawn_blocking(move || Space::read(&data)).await else { return };
-        self.metrics.storage.free_bytes.set(gauge_value(space.free));
-        self.metrics.storage.capacity_bytes.set(gauge_value(space.capacity));
-        let config = &self.node.config().storage;
-        let (shortfall, reserve) = (space.shortfall(config), space.reserve(config));
-        self.node.set_shortfall(shortfall);
-        let is_nearly_full = shortfall > 0;
-        if is_nearly_full != std::mem::replace(was_nearly_full, is_nearly_full) {
-            if is_nearly_full {
-                warn!(
-                    free = space.free,
-                    reserve, "the volume is nearly full: messages that must be stored are refused"
-                );
-            } else {
-                info!(free = space.free, reserve, "the volume has room again: messages are taken");
-            }
-        }
     }
 }
 

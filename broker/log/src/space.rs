@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use covey_contract::config;
 
-/// Volumes smaller than this have no minimum reserve in bytes, which would take too much of them.
+/// On volumes smaller than this the minimum reserve takes at most [`SMALL_VOLUME_PERCENT`].
 const SMALL_VOLUME_BYTES: u64 = 5 << 30;
+const SMALL_VOLUME_PERCENT: u64 = 10;
 /// A percentage of the volume reserves at most this much: it is for delivering what is queued, and the file system of a
 /// machine may be much larger than the volume that was asked for.
 const MAX_PERCENTAGE_BYTES: u64 = 10 << 30;
@@ -43,7 +44,8 @@ impl Space {
     /// Returns the reserve in bytes: the larger of `reserve_percent` of the volume, but at most 10 GiB, and
     /// `reserve_min_bytes`.
     pub fn reserve(&self, config: &config::Storage) -> u64 {
-        let least = if self.capacity < SMALL_VOLUME_BYTES { 0 } else { config.reserve_min_bytes };
+        let most = if self.capacity < SMALL_VOLUME_BYTES { self.percent(SMALL_VOLUME_PERCENT) } else { u64::MAX };
+        let least = config.reserve_min_bytes.min(most);
         self.percent(u64::from(config.reserve_percent)).min(MAX_PERCENTAGE_BYTES).max(least)
     }
 
@@ -73,6 +75,7 @@ mod tests {
         assert_eq!(reserve(6_000 * MIB, &config::Storage { reserve_percent: 1, ..default }), 512 * MIB);
         // Half of a small volume would be too much.
         assert_eq!(reserve(1_000 * MIB, &default), 100 * MIB);
+        assert_eq!(reserve(1_000 * MIB, &config::Storage { reserve_percent: 1, ..default }), 100 * MIB);
         assert_eq!(reserve(u64::MAX, &default), 10 * GIB);
     }
 

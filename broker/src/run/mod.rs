@@ -45,6 +45,7 @@ use crate::readiness::{Judge, Readiness};
 use crate::recovery;
 use crate::sampling::Sampling;
 use crate::sys;
+use crate::volume::Volume;
 
 pub use self::error::Error;
 
@@ -350,15 +351,12 @@ impl Broker {
             access,
         };
         process.spawn("readiness", judge.run(process.stop.clone()));
-        let sampling = Sampling {
-            node: self.node.clone(),
-            metrics: process.metrics.clone(),
-            tls,
-            log: self.log.clone(),
-            data: config.paths.data.clone(),
-            ports,
-        };
+        let sampling =
+            Sampling { node: self.node.clone(), metrics: process.metrics.clone(), tls, log: self.log.clone(), ports };
         process.spawn("sampling", sampling.run(process.stop.clone()));
+        let volume =
+            Volume { node: self.node.clone(), metrics: process.metrics.clone(), data: config.paths.data.clone() };
+        process.spawn("volume", volume.watch(process.stop.clone()));
         Ok(())
     }
 

@@ -231,7 +231,7 @@ impl Cluster {
             config.cluster.id.clone_from(&self.state.cluster_id);
             certificates::locate(&mut config, &self.folder);
             // The volume is that of the machine, which may be nearly full of other things.
-            config.storage = config::Storage { reserve_percent: 1, reserve_min_bytes: 0 };
+            config.storage = config::Storage { reserve_percent: 1, reserve_min_bytes: 256 << 20 };
             let text = config.to_yaml()?;
             let path = config_file(&folder);
             if directory::read(&path)?.as_deref() != Some(text.as_bytes()) {

@@ -249,7 +249,7 @@ impl Default for Fence {
 pub struct Storage {
     /// Free space below which the volume counts as low, in percent of the volume.
     pub reserve_percent: u8,
-    /// Lower bound of that space in bytes; it does not apply to volumes below 5 GiB.
+    /// Lower bound of that space in bytes; on volumes below 5 GiB at most a tenth of the volume.
     pub reserve_min_bytes: u64,
 }
 

@@ -119,7 +119,7 @@ async fn a_broker_whose_volume_is_nearly_full_refuses_what_it_would_have_to_stor
 
     // A reserve of one petabyte is larger than any volume of a test machine.
     let text = std::fs::read_to_string(&config)?;
-    let full = text.replace("reserveMinBytes: 0\n", "reserveMinBytes: 1000000000000000\n");
+    let full = text.replace("reserveMinBytes: 268435456\n", "reserveMinBytes: 1000000000000000\n");
     anyhow::ensure!(full != text, "the configuration has no reserve: {text}");
     std::fs::write(&config, full)?;
     let config = config.display().to_string();

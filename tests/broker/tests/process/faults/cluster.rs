@@ -104,7 +104,7 @@ impl Cluster {
         outcome
     }
 
-    /// Restarts the brokers with a reserve of this percentage. `covey local` gives them 1 %, whatever the manifest says.
+    /// Restarts the brokers with a reserve of this percentage. `covey local` ignores that of the manifest.
     pub(super) async fn set_reserve(&self, percent: u8) -> Result<()> {
         self.forget_logs()?;
         for broker in BROKERS {

@@ -10,7 +10,7 @@ use covey_tests::client::{Client, Options};
 use covey_tests::wait::until;
 use futures::future::try_join_all;
 use rand::distr::{Alphanumeric, SampleString as _};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::cluster::{BROKERS, Cluster};
 use super::ledger::Ledger;
@@ -75,12 +75,13 @@ impl<'a> Backlog<'a> {
         answer
     }
 
-    /// Publishes until a message is refused. A broker looks at its volume every 2 s, so near the reserve the pace is 4 MiB a second.
-    async fn fill(&mut self) -> Result<()> {
+    /// Publishes until a message is refused. If it `is_paced`, it sends 4 MiB a second near the reserve.
+    async fn fill(&mut self, is_paced: bool) -> Result<()> {
         let mut pace = interval(Duration::from_millis(50));
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            if BROKERS.iter().any(|broker| self.cluster.space(*broker).is_ok_and(|(_, free)| free < RESERVE * 2)) {
+            let is_near = |broker: &usize| self.cluster.space(*broker).is_ok_and(|(_, free)| free < RESERVE * 2);
+            if is_paced && BROKERS.iter().any(is_near) {
                 pace.tick().await;
             }
             match self.publish().await {
@@ -174,7 +175,8 @@ async fn fill_with_queues(cluster: &Cluster, small: &[usize]) -> Result<()> {
     fill_all(cluster, small, RESERVE * 9 / 4).await?;
     let processes = BROKERS.map(|broker| cluster.local.running(broker).ok());
     let mut backlog = Backlog::new(cluster).await?;
-    backlog.fill().await?;
+    // The broker of the publisher learns of other volumes only with its next lease.
+    backlog.fill(!small.contains(&0)).await?;
     // The first one that reaches its reserve stops the publisher.
     let has_said = async || small.iter().copied().find(|broker| cluster.has_said(*broker, "the volume is nearly full"));
     let full = until("a broker says that its volume is nearly full", LIMIT, has_said).await?;
@@ -206,6 +208,35 @@ async fn a_publisher_on_a_broker_with_room_does_not_fill_the_volume_of_another_b
         // The two other volumes reach their reserve only after this one is full.
         Box::pin(fill_with_queues(&cluster, &[2])).await?;
         cluster.says(0, "queues have filled the volume of another broker").await
+    };
+    let outcome = outcome.await;
+    cluster.finish(outcome).await
+}
+
+/// Returns the time from the moment at which the volume falls below its reserve to the first refusal. Each attempt begins directly
+/// after the broker has looked at its volume.
+async fn fastest_refusal(cluster: &Cluster) -> Result<Duration> {
+    cluster.set_reserve(25).await?;
+    let (mut backlog, mut times) = (Backlog::new(cluster).await?, Vec::new());
+    for _ in 0..4 {
+        fill_all(cluster, &[0], RESERVE * 3 / 4).await?;
+        let began = Instant::now();
+        backlog.fill(true).await?;
+        times.push(began.elapsed());
+        cluster.make_room(0)?;
+        backlog.resume().await?;
+    }
+    times.into_iter().skip(1).min().context("no attempt")
+}
+
+/// Publishers can write the reserve of a small volume in less than a second.
+#[tokio::test]
+async fn a_broker_with_little_room_notices_its_reserve_at_once() -> Result<()> {
+    let cluster = Cluster::start(VOLUME).await?;
+    let outcome = async {
+        let time = Box::pin(fastest_refusal(&cluster)).await?;
+        ensure!(time < Duration::from_secs(1), "it has taken messages for {time:?}");
+        Ok(())
     };
     let outcome = outcome.await;
     cluster.finish(outcome).await
