@@ -9,6 +9,8 @@
 //! A [`Budget`] counts and refuses nothing: its users look at it before they take more. So it may be exceeded by what they
 //! take at the same time.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
@@ -284,6 +286,18 @@ impl Backlog {
     /// Notes whether the connection has work left, such as packets that it has read.
     pub fn set_busy(&self, is_busy: bool) {
         self.0.is_busy.store(is_busy, Relaxed);
+    }
+
+    /// Counts the connection as busy in each poll of a wait for its stream, and after its end. Another thread may look while it reads
+    /// a DISCONNECT.
+    pub(crate) fn busy_in<F: Future + Unpin>(&self, mut wait: F) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| {
+            let was_busy = self.is_busy();
+            self.set_busy(true);
+            let polled = Pin::new(&mut wait).poll(cx);
+            self.set_busy(was_busy || polled.is_ready());
+            polled
+        })
     }
 
     /// Returns whether the connection has work left.

@@ -309,7 +309,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.memory.backlog.set_busy(self.waits_for_node() || !has_budget_remaining());
             let is_due = {
                 let wake = tokio::select! {
-                    stream = progress(io, &mut self.input, &mut self.output, readable) => Wake::Stream(stream?),
+                    stream = self.memory.backlog.busy_in(progress(io, &mut self.input, &mut self.output, readable)) => {
+                        Wake::Stream(stream?)
+                    }
                     event = self.events.recv(), if self.output.has_room() => Wake::Event(event),
                     reply = self.replies.next() => Wake::Reply(reply),
                     revision = &mut rules => { rules.set(changed(revision)); Wake::Rules }

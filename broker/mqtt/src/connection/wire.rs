@@ -408,7 +408,7 @@ pub(super) fn progress<IO: AsyncRead + AsyncWrite + Unpin>(
     input: &mut Input,
     output: &mut Output,
     read: bool,
-) -> impl Future<Output = io::Result<Progress>> {
+) -> impl Future<Output = io::Result<Progress>> + Unpin {
     poll_fn(move |cx| {
         if !output.is_idle()
             && let Poll::Ready(done) = output.poll_write(io, cx)

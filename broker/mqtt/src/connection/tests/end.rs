@@ -364,3 +364,19 @@ async fn a_connection_is_busy_between_the_turns_that_its_packets_take() {
     client.expect_silence(SECOND).await;
     assert!(!bench.fake.backlog.is_busy());
 }
+
+/// The next CONNECT of the client waits for a busy connection, or it would overtake the DISCONNECT.
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_busy_while_it_reads_the_rest_after_a_failed_write_3_14_4_3() {
+    let bench = Bench::new();
+    let mut client = Client::new(bench.stream(64), V5);
+    client.send(Packet::Connect(Box::new(connect(V5)))).await;
+    client.connack().await;
+    // The client reads none of the answers, so the connection waits in a write.
+    client.send_all((0..100).map(|_| Packet::PingReq)).await;
+    tokio::time::sleep(SECOND).await;
+    assert!(!bench.fake.backlog.is_busy());
+    drop(client);
+    bench.all_over().await;
+    assert!(bench.fake.backlog.is_busy());
+}
