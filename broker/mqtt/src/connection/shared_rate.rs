@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep};
 const SURPLUS: Duration = Duration::from_millis(100);
 /// Interval at which a packet in the queue looks for such a surplus.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// In a long queue the interval is this time for each packet. All of them together then wake 5,000 times a second.
+const LOOK_GAP: Duration = Duration::from_micros(200);
 
 /// The unit in which a bucket counts.
 #[derive(Debug, Clone, Copy)]
@@ -81,7 +83,8 @@ impl SharedRate {
     /// Takes a packet once the bucket holds more than its queue takes out of it.
     async fn take_surplus(&self, size: usize) {
         loop {
-            sleep(LOOK_INTERVAL).await;
+            let waiting = u32::try_from(Arc::strong_count(&self.waiting)).unwrap_or(u32::MAX);
+            sleep(LOOK_INTERVAL.max(LOOK_GAP * waiting)).await;
             if self.take_above(SURPLUS, size, Instant::now()).is_ok() {
                 return;
             }
@@ -97,5 +100,34 @@ impl SharedRate {
         }
         bucket.take(self.unit.count(size), now);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::num::NonZeroU32;
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_queue_wakes_no_more_often_than_a_short_one() {
+        let rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from_secs(1) };
+        let (rate, polls) = (SharedRate::full(rate, Unit::Packets, Instant::now()), Arc::new(AtomicUsize::new(0)));
+        let wait = async |rate: Arc<SharedRate>, polls: Arc<AtomicUsize>| {
+            let mut taken = pin!(rate.take(1));
+            poll_fn(|cx| {
+                polls.fetch_add(1, Relaxed);
+                taken.as_mut().poll(cx)
+            })
+            .await;
+        };
+        (0..20_000).for_each(|_| drop(tokio::spawn(wait(rate.clone(), polls.clone()))));
+        sleep(Duration::from_secs(10)).await;
+        polls.store(0, Relaxed);
+        sleep(Duration::from_secs(20)).await;
+        assert!(polls.load(Relaxed) < 20 * 6000, "{polls:?}");
     }
 }
