@@ -210,7 +210,7 @@ impl Registry {
 
     /// Delivers a message with this topic name to the matching transient sessions and returns their number.
     pub(crate) fn deliver(&self, name: &Name<&str>, message: &Publication) -> u32 {
-        let copy = message.retained_index.map(|index| LiveCopy::new(SplitName::new(name), index));
+        let copy = message.retained_index.map(|index| LiveCopy::new(SplitName::new(name), index, &self.filters));
         let retained = copy.as_ref().map(|copy| Retained { copy, body: &message.body });
         let decode = || message::decode(&message.body, message.qos, message.retain, message.expiry);
         self.fan_out(name, message.publisher.as_deref(), message.once.as_ref(), retained, decode)

@@ -119,7 +119,7 @@ impl NodeSession {
                 continue;
             };
             if wanted.retain_handling == 0 || (wanted.retain_handling == 1 && granted.is_new) {
-                awaited.push(session.await_retained(wanted, filter));
+                awaited.push(session.await_retained(&self.context.filters, wanted, filter));
             }
             change = change.max(granted.change);
             codes.push(granted_qos(wanted.qos));

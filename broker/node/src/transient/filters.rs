@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use covey_codec::QoS;
 use covey_contract::proto::Frame;
@@ -40,6 +41,8 @@ pub(crate) struct Filters {
     unsent: Budget,
     /// Notified when a session with subscriptions has ended.
     has_ended: Notify,
+    /// Number of the last request for retained messages, among all sessions.
+    last_request: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -72,7 +75,13 @@ impl Filters {
     /// Returns an empty set, whose subscriptions may be charged `limit` bytes.
     pub(crate) fn new(limit: u64) -> Arc<Self> {
         let unsent = Budget::new(usize::try_from(limit).unwrap_or(usize::MAX));
-        Arc::new(Self { limit, unsent, has_ended: Notify::new(), state: Mutex::default() })
+        Arc::new(Self {
+            limit,
+            unsent,
+            has_ended: Notify::new(),
+            last_request: AtomicU64::new(0),
+            state: Mutex::default(),
+        })
     }
 
     /// Returns the bytes that the subscriptions are charged, and their limit.
@@ -131,6 +140,16 @@ impl Filters {
         let text: Box<str> = filter.as_str().into();
         state.recount(text, former.map(|former| former.qos), Some(options.qos), &self.unsent);
         (state.change, former.is_none())
+    }
+
+    /// Numbers a request for the retained messages of a subscription that is inserted.
+    pub(super) fn next_request(&self) -> u64 {
+        self.last_request.fetch_add(1, SeqCst) + 1
+    }
+
+    /// Returns the number of the last such request. Later matches have the subscriptions of all requests up to it.
+    pub(super) fn last_request(&self) -> u64 {
+        self.last_request.load(SeqCst)
     }
 
     /// Removes a subscription and returns whether it existed.

@@ -9,6 +9,8 @@ use covey_core::shard::Publication;
 use covey_core::topic::SplitName;
 use sha2::{Digest as _, Sha256};
 
+use crate::transient::Filters;
+
 /// Topics that are remembered. They matter until this node has applied the writes, after which it does not read the messages that
 /// they replace.
 const TOPICS: usize = 1000;
@@ -27,13 +29,17 @@ pub(crate) struct LiveCopy<'a> {
     pub(crate) name: SplitName<'a>,
     /// Its retained index.
     pub(crate) index: u64,
+    /// Number of the last request for retained messages before the copy was matched. Another thread may add subscriptions before it is
+    /// delivered, and they must get the retained message.
+    last_request: u64,
     /// Computed for the first session that notes it.
     digest: OnceCell<Digest>,
 }
 
 impl<'a> LiveCopy<'a> {
-    pub(crate) fn new(name: SplitName<'a>, index: u64) -> Self {
-        Self { name, index, digest: OnceCell::new() }
+    /// Returns a copy that is not yet matched against `filters`.
+    pub(crate) fn new(name: SplitName<'a>, index: u64, filters: &Filters) -> Self {
+        Self { name, index, last_request: filters.last_request(), digest: OnceCell::new() }
     }
 }
 
@@ -52,11 +58,11 @@ impl LiveCopies {
         self.topics.len()
     }
 
-    pub(super) fn note(&mut self, copy: &LiveCopy<'_>, last_request: u64) {
+    pub(super) fn note(&mut self, copy: &LiveCopy<'_>) {
         let topic = *copy.digest.get_or_init(|| digest(copy.name.as_str()));
         let known = self.topics.entry(topic).or_default();
         self.by_age.remove(&(known.0, topic));
-        *known = (copy.index, last_request).max(*known);
+        *known = (copy.index, copy.last_request).max(*known);
         self.by_age.insert((known.0, topic));
         if self.topics.len() > TOPICS
             && let Some((_, oldest)) = self.by_age.pop_first()

@@ -42,8 +42,6 @@ pub(crate) struct TransientSession {
     live: Option<Box<LiveCopies>>,
     /// Highest retained index of a retained message that was sent; 0 before the first one.
     newest_retained: u64,
-    /// Number of the last SUBSCRIBE that asked for retained messages.
-    last_request: u64,
     /// Requests whose retained messages can be read, by their place in the queue.
     requests: BTreeMap<u64, Request>,
     /// True while a task sends retained messages.
@@ -59,7 +57,7 @@ pub(crate) struct Request {
     pub(crate) wanted: Subscription,
     /// Its filter.
     pub(crate) filter: Filter,
-    /// Number within the session.
+    /// Number within the node.
     number: u64,
 }
 
@@ -105,7 +103,6 @@ impl TransientSession {
             awaiting: BTreeMap::new(),
             live: None,
             newest_retained: 0,
-            last_request: 0,
             requests: BTreeMap::new(),
             is_sending: false,
             records,
@@ -165,14 +162,14 @@ impl TransientSession {
     }
 
     /// Notes that a subscription awaits retained messages, which are to be read when all nodes know it.
-    pub(crate) fn await_retained(&mut self, wanted: &Subscription, filter: Filter) -> Request {
+    pub(crate) fn await_retained(&mut self, filters: &Filters, wanted: &Subscription, filter: Filter) -> Request {
         // Each SUBSCRIBE brings a copy of the text, and all requests for a filter share the first one.
         let filter = self.subscriptions.get(&wanted.filter).cloned().unwrap_or(filter);
         let wanted = Subscription { filter: filter.clone().into_inner(), ..wanted.clone() };
-        self.last_request += 1;
+        let number = filters.next_request();
         let awaiting = self.awaiting.entry(wanted.filter.clone()).or_default();
-        awaiting.requests.insert(self.last_request);
-        Request { wanted, filter, number: self.last_request }
+        awaiting.requests.insert(number);
+        Request { wanted, filter, number }
     }
 
     /// Queues requests whose subscription all nodes know. Returns whether a task that sends the messages must be started.
@@ -267,7 +264,7 @@ impl TransientSession {
     pub(crate) fn note_live_copy(&mut self, copy: &LiveCopy<'_>) {
         let mut filters = self.awaiting.keys();
         if filters.len() > COMPARED_FILTERS || filters.any(|filter| copy.name.is_matched_by(filter.as_bytes())) {
-            self.live.get_or_insert_default().note(copy, self.last_request);
+            self.live.get_or_insert_default().note(copy);
             self.charge_records();
         }
     }

@@ -32,7 +32,7 @@ fn subscribed_with(filters: &Filters, text: &str, backlog: &Backlog) -> (Transie
     let mut session = TransientSession::new(ConnectionId::new(1), 10, backlog.records());
     let (text, filter) = (MqttStr::new(text).unwrap(), text.parse().unwrap());
     assert!(session.subscribe(filters, &text, &filter, OPTIONS, 1).unwrap().is_new);
-    let request = session.await_retained(&wanted(&text), filter);
+    let request = session.await_retained(filters, &wanted(&text), filter);
     (session, text, request)
 }
 
@@ -49,8 +49,8 @@ fn retained(topic: &str, index: u64) -> Publication {
     }
 }
 
-fn note(session: &mut TransientSession, topic: &str, index: u64) {
-    session.note_live_copy(&LiveCopy::new(SplitName::new(&topic.parse().unwrap()), index));
+fn note(session: &mut TransientSession, filters: &Filters, topic: &str, index: u64) {
+    session.note_live_copy(&LiveCopy::new(SplitName::new(&topic.parse().unwrap()), index, filters));
 }
 
 #[test]
@@ -58,9 +58,9 @@ fn an_older_retained_copy_never_follows_a_newer_live_one() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "a/+");
     // Live copies of two publishers arrive in another order than the retained group stored them.
-    note(&mut session, "a/b", 9);
-    note(&mut session, "a/b", 7);
-    note(&mut session, "b", 9);
+    note(&mut session, &filters, "a/b", 9);
+    note(&mut session, &filters, "a/b", 7);
+    note(&mut session, &filters, "b", 9);
     let admit = |topic, index| session.admit_retained(&request, &retained(topic, index));
     assert_eq!([admit("a/b", 8), admit("a/b", 9)], [Admission::Outdated; 2]);
     assert_eq!([admit("a/b", 10), admit("a/c", 8)], [Admission::Send; 2]);
@@ -68,12 +68,13 @@ fn an_older_retained_copy_never_follows_a_newer_live_one() {
 
 #[test]
 fn a_live_copy_is_noted_without_a_look_at_many_filters() {
-    let (mut session, _, request) = subscribed(&Filters::new(u64::MAX), "a");
-    let mut is_noted_beside = |filters, index| {
-        for number in 1..filters {
-            session.await_retained(&wanted(&format!("{number}")), format!("{number}").parse().unwrap());
+    let filters = Filters::new(u64::MAX);
+    let (mut session, _, request) = subscribed(&filters, "a");
+    let mut is_noted_beside = |count, index| {
+        for number in 1..count {
+            session.await_retained(&filters, &wanted(&format!("{number}")), format!("{number}").parse().unwrap());
         }
-        note(&mut session, "unmatched", index);
+        note(&mut session, &filters, "unmatched", index);
         session.admit_retained(&request, &retained("unmatched", index)) == Admission::Outdated
     };
     assert_eq!([is_noted_beside(8, 1), is_noted_beside(9, 2)], [false, true]);
@@ -83,7 +84,7 @@ fn a_live_copy_is_noted_without_a_look_at_many_filters() {
 fn the_oldest_live_copies_are_forgotten() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "#");
-    (1..=1001).for_each(|index| note(&mut session, &index.to_string(), index));
+    (1..=1001).for_each(|index| note(&mut session, &filters, &index.to_string(), index));
     let admit = |index: u64| session.admit_retained(&request, &retained(&index.to_string(), index));
     assert_eq!([admit(1), admit(2)], [Admission::Send, Admission::Outdated]);
 }
@@ -92,7 +93,7 @@ fn the_oldest_live_copies_are_forgotten() {
 fn each_subscribe_gets_its_copies() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, first) = subscribed(&filters, "a");
-    let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
+    let second = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
     session.end_request(&first);
     let admit = |request| session.admit_retained(request, &retained("a", 8));
     assert_eq!([admit(&first), admit(&second)], [Admission::Unwanted, Admission::Send]);
@@ -102,8 +103,20 @@ fn each_subscribe_gets_its_copies() {
 fn a_repeated_subscribe_gets_what_came_live_before_it() {
     let filters = Filters::new(u64::MAX);
     let (mut session, _, first) = subscribed(&filters, "a");
-    note(&mut session, "a", 8);
-    let second = session.await_retained(&wanted("a"), "a".parse().unwrap());
+    note(&mut session, &filters, "a", 8);
+    let second = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
+    let admit = |request| session.admit_retained(request, &retained("a", 8));
+    assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
+}
+
+/// One thread delivers the copy to many sessions, while another one handles the SUBSCRIBE.
+#[test]
+fn a_subscribe_gets_the_message_whose_live_copy_was_matched_without_it_3_3_1_9() {
+    let (filters, topic) = (Filters::new(u64::MAX), "a".parse().unwrap());
+    let (mut session, _, first) = subscribed(&filters, "#");
+    let copy = LiveCopy::new(SplitName::new(&topic), 8, &filters);
+    let second = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
+    session.note_live_copy(&copy);
     let admit = |request| session.admit_retained(request, &retained("a", 8));
     assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
 }
@@ -114,7 +127,7 @@ fn one_task_serves_all_requests_and_their_number_is_bounded() {
     let (mut session, _, first) = subscribed(&filters, "a");
     assert!(session.queue_requests(vec![first]));
     for _ in 0..2 * MAX_REQUESTS {
-        let request = session.await_retained(&wanted("a"), "a".parse().unwrap());
+        let request = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
         assert!(!session.queue_requests(vec![request]), "a task is running");
     }
     assert_eq!(session.requests.len(), MAX_REQUESTS);
@@ -122,7 +135,7 @@ fn one_task_serves_all_requests_and_their_number_is_bounded() {
         session.end_request(&request);
     }
     assert!(session.awaiting.is_empty());
-    let request = session.await_retained(&wanted("a"), "a".parse().unwrap());
+    let request = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
     assert!(session.queue_requests(vec![request]));
 }
 
@@ -191,7 +204,7 @@ fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
     for _ in 0..MAX_REQUESTS {
         let (wanted, filter) = (wanted(&text), text.parse().unwrap());
         session.subscribe(&filters, &wanted.filter, &filter, OPTIONS, 1).unwrap();
-        let request = session.await_retained(&wanted, filter);
+        let request = session.await_retained(&filters, &wanted, filter);
         session.queue_requests(vec![request]);
     }
     let texts = session.requests.values().flat_map(|one| [one.filter.as_bytes(), one.wanted.filter.as_bytes()]);
@@ -205,7 +218,7 @@ fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
 fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
     let (filters, backlog) = (Filters::new(u64::MAX), Backlog::new(Budget::new(0)));
     let (mut session, _, request) = subscribed_with(&filters, "#", &backlog);
-    (1..=100).for_each(|index| note(&mut session, &format!("{index}{}", "x".repeat(60_000)), index));
+    (1..=100).for_each(|index| note(&mut session, &filters, &format!("{index}{}", "x".repeat(60_000)), index));
     assert!((10_000..20_000).contains(&backlog.node().used()), "{}", backlog.node().used());
     session.end_request(&request);
     assert_eq!(backlog.node().used(), 0);
