@@ -299,8 +299,7 @@ impl Leader {
     fn may_send_now(&self, term: &mut Term, receiver: &Receiver, message: &Qos0<'_>) -> bool {
         let Some(id) = receiver.session else { return true };
         let late = message.retained_index.filter(|index| term.held.has_retained_after(id, *index));
-        if late.is_some_and(|index| self.context.is_replaced(message.topic, index, message.body)) {
-            self.context.on_outdated();
+        if late.is_some_and(|index| self.drops_as_replaced(message.topic, index, message.body)) {
             return false;
         }
         let is_behind_others = term.held.sessions.contains_key(&id);
@@ -328,13 +327,18 @@ impl Leader {
         for held in term.held.sessions.values_mut() {
             held.copies.retain(|copy| {
                 let late = copy.retained_index.filter(|index| *index < inherited);
-                let is_outdated = late.is_some_and(|index| self.context.is_replaced(&copy.topic, index, &copy.body));
-                if is_outdated {
-                    self.context.on_outdated();
-                }
-                !is_outdated
+                !late.is_some_and(|index| self.drops_as_replaced(&copy.topic, index, &copy.body))
             });
         }
+    }
+
+    /// Returns whether a later write has replaced the message of a late live copy. If so, it counts the copy as dropped.
+    fn drops_as_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool {
+        let is_replaced = self.context.is_replaced(topic, index, body);
+        if is_replaced {
+            self.context.on_outdated();
+        }
+        is_replaced
     }
 
     /// Sends the held messages whose retained messages are sent.
