@@ -75,7 +75,7 @@ struct Local {
 /// Runs the brokers until shutdown.
 pub(crate) async fn run(arguments: Arguments, shutdown: CancellationToken) -> anyhow::Result<()> {
     let texts = manifest::texts(&arguments.files)?;
-    let manifests = manifest::read(&arguments.files, &texts)?;
+    let manifests = read_manifests(&arguments.files, &texts)?;
     if arguments.entrance.proxy {
         proxy::check_installed().await?;
     }
@@ -93,6 +93,15 @@ pub(crate) async fn run(arguments: Arguments, shutdown: CancellationToken) -> an
     shutdown.cancel();
     join_all(local.clusters.into_values().map(Cluster::ended)).await;
     result
+}
+
+/// Reads the manifests in the texts of the files.
+fn read_manifests(files: &[PathBuf], texts: &[String]) -> anyhow::Result<Manifests> {
+    // `command > file` empties the file first. Its users would be deleted, and come back with other passwords.
+    if let Some((file, _)) = files.iter().zip(texts).find(|(_, text)| text.is_empty()) {
+        anyhow::bail!("{} is empty; to remove its objects, write a comment into it", file.display());
+    }
+    Ok(manifest::read(files, texts)?)
 }
 
 impl Local {
@@ -142,13 +151,7 @@ impl Local {
             // An editor may remove a file before it writes the new one.
             Ok(_) | Err(_) => return,
         };
-        // `command > file` empties the file first. Its users would be deleted, and come back with other passwords.
-        if let Some((file, _)) = self.arguments.files.iter().zip(&texts).find(|(_, text)| text.is_empty()) {
-            tracing::error!(file = %file.display(), "file is empty, the running clusters are not changed; write a comment into it");
-            self.texts = texts;
-            return;
-        }
-        match manifest::read(&self.arguments.files, &texts) {
+        match read_manifests(&self.arguments.files, &texts) {
             Ok(manifests) => self.take(&manifests),
             Err(error) => tracing::error!(%error, "changed files are invalid, the running clusters are not changed"),
         }

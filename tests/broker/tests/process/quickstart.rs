@@ -68,6 +68,19 @@ async fn a_bad_manifest_is_refused_with_a_sentence() -> Result<()> {
     Ok(())
 }
 
+/// The users of that file would be deleted, and come back with other passwords.
+#[tokio::test]
+async fn an_empty_file_is_refused_at_the_start() -> Result<()> {
+    let folder = folder().await?;
+    let (file, empty) = (manifest(&folder, 1)?, folder.path().join("users.yaml"));
+    std::fs::write(&empty, "")?;
+    let [file, empty, data] = [file, empty, folder.path().join("data")].map(|path| path.display().to_string());
+    let output = run(&["local", &file, &empty, "--data", &data, "--port", &free_port()?.to_string()]).await?;
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && said.contains("users.yaml is empty"), "{said}");
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_second_program_on_one_directory_is_refused() -> Result<()> {
     let folder = folder().await?;
