@@ -9,7 +9,7 @@ use covey_codec::packet::{
 };
 use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode, encode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, Interval, interval_at, timeout};
 
 use super::address::{Brokers, Stream};
 
@@ -18,9 +18,7 @@ const V5: ProtocolVersion = ProtocolVersion::V5;
 pub(super) const ANSWER: Duration = Duration::from_secs(10);
 /// Time in which a broker closes a connection after DISCONNECT.
 const CLOSE: Duration = Duration::from_secs(1);
-/// Interval between two PINGREQ.
-pub(super) const PING: Duration = Duration::from_secs(20);
-/// Keep alive in seconds.
+/// Keep alive in seconds, unless the broker demands another one.
 const KEEP_ALIVE: u16 = 60;
 /// Seconds for which a broker keeps the session of a client that did not end it.
 const EXPIRY: u32 = 3600;
@@ -49,6 +47,8 @@ pub(super) struct Connection {
     output: BytesMut,
     /// Number of QoS 1 and 2 messages that the broker accepts unacknowledged.
     pub(super) receive_maximum: u16,
+    /// Keep alive in seconds; not 0.
+    keep_alive: u16,
 }
 
 impl Connection {
@@ -69,13 +69,22 @@ impl Connection {
     async fn enter(stream: Box<dyn Stream>, connect: Connect) -> Result<Self> {
         let decoder = Decoder::client(V5, LARGEST_PACKET);
         let (input, output) = (BytesMut::new(), BytesMut::new());
-        let mut connection = Self { stream, decoder, input, output, receive_maximum: u16::MAX };
+        let mut connection = Self { stream, decoder, input, output, receive_maximum: u16::MAX, keep_alive: KEEP_ALIVE };
         connection.put(&Packet::Connect(Box::new(connect)))?;
         connection.flush().await?;
         let Packet::ConnAck(answer) = connection.packet().await? else { bail!("CONNECT was not answered by CONNACK") };
         ensure!(answer.reason == ReasonCode::Success, "the broker refuses the client: {:?}", answer.reason);
         connection.receive_maximum = answer.properties.receive_maximum.unwrap_or(u16::MAX);
+        // [MQTT-3.2.2-21]
+        connection.keep_alive =
+            answer.properties.server_keep_alive.filter(|seconds| *seconds > 0).unwrap_or(KEEP_ALIVE);
         Ok(connection)
+    }
+
+    /// Returns the times at which a PINGREQ is due.
+    pub(super) fn pings(&self) -> Interval {
+        let period = Duration::from_secs(self.keep_alive.into()) / 3;
+        interval_at(Instant::now() + period, period)
     }
 
     /// Subscribes to a filter.

@@ -62,6 +62,11 @@ impl Flow {
     pub(super) fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
+
+    /// Returns whether a subscriber lacks a message that was sent.
+    pub(super) fn has_undelivered(&self) -> bool {
+        self.done() < self.sent.load(Ordering::Relaxed)
+    }
 }
 
 /// Returns how much was sent and completed.

@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use covey_codec::packet::{Ack, Publish, PublishProperties};
 use covey_codec::{MqttStr, Packet, PacketId, QoS, ReasonCode};
-use tokio::time::{Instant, interval_at, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Ended;
-use super::connection::{ANSWER, Connection, PING};
+use super::connection::{ANSWER, Connection};
 use super::count::Numbers;
 use super::flow::Flow;
 use super::message::Stamp;
@@ -81,7 +81,7 @@ impl Publisher {
     }
 
     async fn publish(&mut self, pace: &mut Pace, stop: &CancellationToken) -> Result<()> {
-        let mut pings = interval_at(Instant::now() + PING, PING);
+        let mut pings = self.connection.pings();
         while !stop.is_cancelled() && self.sent.count < self.task.most {
             let now = Instant::now();
             let due = pace.due(self.sent.count, now);
@@ -126,7 +126,7 @@ impl Publisher {
 
     /// Returns how many messages are on their way.
     fn undelivered(&self) -> u64 {
-        u64::from(self.sent.count).saturating_sub(self.flow.done() + self.written_off)
+        u64::from(self.sent.count).saturating_sub(self.flow.done() + self.written_off + self.sent.refused)
     }
 
     fn has_room(&self) -> bool {

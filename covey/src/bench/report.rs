@@ -48,7 +48,7 @@ pub(super) fn micros(duration: Duration) -> u64 {
 
 /// What was measured.
 pub(super) struct Report {
-    /// From the begin until the last delivery or connection.
+    /// From the begin until the end of the load, or until the last delivery or connection if that is later.
     duration: Duration,
     latencies: Histogram<u64>,
     /// Messages or CONNECTs.
@@ -65,13 +65,13 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Merges what clients measured. `from` is the time at which deliveries began.
-    pub(super) fn new(received: &[Ended<Received>], from: Duration) -> Result<Self> {
+    /// Merges what clients measured. Deliveries could begin at `from`, and clients sent up to `until`; both count from the begin of the run.
+    pub(super) fn new(received: &[Ended<Received>], from: Duration, until: Duration) -> Result<Self> {
         let mut latencies = histogram()?;
         for (received, _) in received {
             latencies.add(&received.latencies)?;
         }
-        let last = received.iter().map(|(received, _)| received.last).max().unwrap_or_default();
+        let last = received.iter().map(|(received, _)| received.last).fold(until, Duration::max);
         let mut report = Self {
             duration: last.saturating_sub(from),
             latencies,
@@ -185,7 +185,7 @@ mod tests {
 
     fn report() -> Report {
         let clients = [received(1..=500), received(501..=1000)];
-        let mut report = Report::new(&clients, Duration::from_millis(500)).unwrap();
+        let mut report = Report::new(&clients, Duration::from_millis(500), Duration::ZERO).unwrap();
         report.completed = 1000;
         report
     }

@@ -64,10 +64,15 @@ impl Run<'_> {
         }
         let connected = joined(tasks).await?;
         progress.abort();
-        let mut report = Report::new(&connected, Duration::ZERO)?;
+        let mut report = Report::new(&connected, Duration::ZERO, self.sent_until(begin))?;
         (report.sent, report.completed) = totals(&flows);
         report.accepted = report.completed;
         Ok(report)
+    }
+
+    /// Returns for how long the clients have sent, once they have ended. Their wait for the last answers does not count.
+    fn sent_until(&self, begin: Instant) -> Duration {
+        begin.elapsed().min(self.arguments.duration)
     }
 
     /// Returns a token that is cancelled after the duration of the run, or earlier.
@@ -117,7 +122,7 @@ impl<'a> Messages<'a> {
         let (begin, finish) = (Instant::now(), CancellationToken::new());
         let mut receiving = self.receive(connections, begin, Duration::ZERO, &finish)?;
         let sent = joined(self.publish(publishers, begin)).await?;
-        let mut from = Duration::ZERO;
+        let (mut from, until) = (Duration::ZERO, self.run.sent_until(begin));
         if is_offline {
             from = begin.elapsed();
             let connections = all(subscribers, async |number| self.connect(number, true).await).await?;
@@ -129,7 +134,7 @@ impl<'a> Messages<'a> {
         finish.cancel();
         let received = joined(receiving).await?;
         progress.abort();
-        let mut report = Report::new(&received, from)?;
+        let mut report = Report::new(&received, from, until)?;
         self.count(&mut report, &sent, &received);
         Ok(report)
     }

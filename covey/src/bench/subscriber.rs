@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use covey_codec::packet::{Ack, Publish};
 use covey_codec::{Packet, QoS};
 use hdrhistogram::Histogram;
-use tokio::time::{Instant, interval_at, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Ended;
 use super::address::Brokers;
-use super::connection::{Client, Connection, PING};
+use super::connection::{Client, Connection};
 use super::count::Arrivals;
 use super::flow::Flow;
 use super::message::Stamp;
@@ -20,6 +20,10 @@ use super::report::{histogram, micros};
 
 /// Pause before each attempt to resume a session.
 const RETRY: Duration = Duration::from_millis(100);
+/// Seconds without a packet after which a subscriber that awaits messages asks with a PINGREQ, and after which it gives the broker up.
+/// The run waits longer than that for missing messages, or those behind a silent broker would count as lost.
+const ASK_AFTER: u32 = 2;
+const SILENT_AFTER: u32 = 7;
 
 /// What a subscriber received.
 pub(super) struct Received {
@@ -85,17 +89,35 @@ impl Subscriber {
     }
 
     async fn receive(&mut self, begin: Instant, from: Duration, finish: &CancellationToken) -> Result<()> {
-        let mut pings = interval_at(Instant::now() + PING, PING);
+        let (mut pings, mut seconds, mut silent) = (self.connection.pings(), interval(Duration::from_secs(1)), 0);
+        seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             // Before the first read too: messages may have arrived together with CONNACK.
             self.take(begin.elapsed(), from)?;
             self.connection.flush().await?;
             tokio::select! {
-                read = self.connection.fill() => read?,
+                read = self.connection.fill() => {
+                    read?;
+                    silent = 0;
+                }
+                _ = seconds.tick() => silent = self.count_silence(silent)?,
                 _ = pings.tick() => self.connection.put(&Packet::PingReq)?,
                 () = finish.cancelled() => return self.connection.leave(false).await,
             }
         }
+    }
+
+    /// Returns the seconds for which the broker has been silent while messages were due, given those of a second ago.
+    fn count_silence(&mut self, before: u32) -> Result<u32> {
+        if !self.flows.iter().any(|flow| flow.has_undelivered()) {
+            return Ok(0);
+        }
+        let silent = before + 1;
+        ensure!(silent < SILENT_AFTER, "the broker did not answer a PINGREQ within {}s", SILENT_AFTER - ASK_AFTER);
+        if silent == ASK_AFTER {
+            self.connection.put(&Packet::PingReq)?;
+        }
+        Ok(silent)
     }
 
     fn take(&mut self, now: Duration, from: Duration) -> Result<()> {

@@ -1,6 +1,7 @@
 //! `covey bench`: it measures each scenario, and tells a broker that loses what it acknowledged from one that fails.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::BytesMut;
@@ -13,6 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 
 use super::{folder, manifest};
 
@@ -64,6 +67,12 @@ enum Fault {
     Hangs,
     /// It closes the connection of the subscriber, and sends the message together with the subscriber's next CONNACK.
     Disconnects,
+    /// The same, but the connection stays open and silent.
+    FallsSilent,
+    /// It refuses this message and the next 49.
+    Refuses,
+    /// None, but it closes a connection that sends nothing for a keep alive of 2 s.
+    ShortKeepAlive,
 }
 
 /// A broker for one topic with one subscriber.
@@ -79,10 +88,15 @@ struct Fake {
 impl Fake {
     /// Takes a message, and returns whether to go on reading.
     async fn publish(&mut self, message: Publish, publisher: &Writer) -> Result<bool> {
-        if let Some(packet_id) = message.packet_id {
-            send(publisher, &Packet::PubAck(Ack::success(packet_id))).await?;
-        }
         self.messages += 1;
+        let refuses = self.fault == Fault::Refuses && self.messages % 100 < 50;
+        if let Some(packet_id) = message.packet_id {
+            let reason = if refuses { ReasonCode::QuotaExceeded } else { ReasonCode::Success };
+            send(publisher, &Packet::PubAck(Ack { reason, ..Ack::success(packet_id) })).await?;
+        }
+        if refuses {
+            return Ok(true);
+        }
         match self.messages.is_multiple_of(100).then_some(self.fault) {
             Some(Fault::LosesLive) if message.retain && message.properties.message_expiry_interval.is_some() => {}
             Some(Fault::Loses | Fault::LosesLive) => return Ok(true),
@@ -92,7 +106,8 @@ impl Fake {
                     subscriber.lock().await.shutdown().await?;
                 }
             }
-            None => {}
+            Some(Fault::FallsSilent) if self.messages == 100 => self.subscriber = None,
+            Some(Fault::FallsSilent | Fault::Refuses | Fault::ShortKeepAlive) | None => {}
         }
         match &self.subscriber {
             Some(subscriber) => send(subscriber, &Packet::Publish(message)).await?,
@@ -101,10 +116,16 @@ impl Fake {
         Ok(true)
     }
 
+    /// Returns the keep alive that it demands, in seconds.
+    fn keep_alive(&self) -> Option<u16> {
+        (self.fault == Fault::ShortKeepAlive).then_some(2)
+    }
+
     async fn connect(&mut self, resumes: bool, client: &Writer) -> Result<()> {
         let mut bytes = BytesMut::new();
-        let answer = Packet::ConnAck(Box::new(ConnAck::new(resumes, ReasonCode::Success)));
-        encode(&answer, ProtocolVersion::V5, &mut bytes)?;
+        let mut answer = ConnAck::new(resumes, ReasonCode::Success);
+        answer.properties.server_keep_alive = self.keep_alive();
+        encode(&Packet::ConnAck(Box::new(answer)), ProtocolVersion::V5, &mut bytes)?;
         if resumes {
             bytes.unsplit(self.queue.split());
             self.subscriber = Some(client.clone());
@@ -123,7 +144,9 @@ async fn serve(broker: Arc<Mutex<Fake>>, stream: TcpStream) -> Result<()> {
     let (mut reader, writer) = stream.into_split();
     let writer = Arc::new(Mutex::new(writer));
     let (mut decoder, mut bytes) = (Decoder::new(2 << 20), BytesMut::new());
-    while reader.read_buf(&mut bytes).await? > 0 {
+    let keep_alive = broker.lock().await.keep_alive();
+    let silence = keep_alive.map_or(Duration::from_hours(1), |seconds| Duration::from_millis(1500) * seconds.into());
+    while timeout(silence, reader.read_buf(&mut bytes)).await?? > 0 {
         while let Some(packet) = decoder.decode(&mut bytes)? {
             let mut broker = broker.lock().await;
             match packet {
@@ -142,6 +165,9 @@ async fn serve(broker: Arc<Mutex<Fake>>, stream: TcpStream) -> Result<()> {
                         return std::future::pending().await;
                     }
                 }
+                Packet::PingReq if broker.fault != Fault::FallsSilent || broker.subscriber.is_some() => {
+                    send(&writer, &Packet::PingResp).await?;
+                }
                 Packet::Disconnect(_) => {
                     broker.subscriber.take_if(|subscriber| Arc::ptr_eq(subscriber, &writer));
                     return Ok(());
@@ -159,6 +185,7 @@ struct Counts {
     accepted: u64,
     completed: u64,
     lost: u64,
+    per_second: u64,
     said: String,
 }
 
@@ -169,7 +196,13 @@ async fn against(fault: Fault, arguments: &str, code: i32) -> Result<Counts> {
     tokio::spawn(async move {
         let broker = Arc::new(Mutex::new(Fake { fault, ..Fake::default() }));
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(broker.clone(), stream));
+            let broker = broker.clone();
+            tokio::spawn(async move {
+                // The fake may still hold the connection of a client that has timed out.
+                if serve(broker.clone(), stream).await.is_err_and(|error| error.is::<Elapsed>()) {
+                    broker.lock().await.subscriber = None;
+                }
+            });
         }
     });
     let output = run(&line.split(' ').collect::<Vec<_>>()).await?;
@@ -177,7 +210,13 @@ async fn against(fault: Fault, arguments: &str, code: i32) -> Result<Counts> {
     assert_eq!(output.status.code(), Some(code), "{said}");
     let result: Value = serde_json::from_slice(&output.stdout)?;
     let number = |name: &str| result.get(name).and_then(Value::as_u64).context("no such number");
-    Ok(Counts { accepted: number("accepted")?, completed: number("completed")?, lost: number("lost")?, said })
+    Ok(Counts {
+        accepted: number("accepted")?,
+        completed: number("completed")?,
+        lost: number("lost")?,
+        per_second: number("perSecond")?,
+        said,
+    })
 }
 
 #[tokio::test]
@@ -221,6 +260,39 @@ async fn a_subscriber_that_is_disconnected_is_a_failure_but_no_loss() -> Result<
 #[tokio::test]
 async fn messages_that_arrive_together_with_connack_are_counted() -> Result<()> {
     let run = against(Fault::Loses, "offline-drain --rate 5 --duration 2s", 0).await?;
+    assert!(run.completed > 0 && run.completed == run.accepted, "{run:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_subscriber_resumes_its_session_when_its_broker_falls_silent() -> Result<()> {
+    let run = against(Fault::FallsSilent, "durable --rate 200 --duration 2s", 1).await?;
+    assert!(run.said.contains("did not answer a PINGREQ"), "{run:?}");
+    assert!(run.lost == 0 && run.accepted >= 100 && run.completed == run.accepted, "{run:?}");
+    Ok(())
+}
+
+/// A publisher has at most 512 messages on their way.
+#[tokio::test]
+async fn refused_messages_do_not_stop_a_publisher() -> Result<()> {
+    let run = against(Fault::Refuses, "p2p --duration 4s", 1).await?;
+    assert!(run.accepted > 1000 && run.lost == 0 && run.said.contains("QuotaExceeded"), "{run:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_rate_is_that_of_the_whole_run() -> Result<()> {
+    for scenario in ["p2p", "connect"] {
+        let run = against(Fault::Loses, &format!("{scenario} --rate 1 --duration 900ms"), 0).await?;
+        assert!(run.completed == 1 && run.per_second <= 1, "{run:?}");
+    }
+    Ok(())
+}
+
+/// A subscriber at QoS 0 sends nothing but pings.
+#[tokio::test]
+async fn clients_follow_the_keep_alive_of_the_broker_3_2_2_21() -> Result<()> {
+    let run = against(Fault::ShortKeepAlive, "p2p --qos 0 --rate 10 --duration 5s", 0).await?;
     assert!(run.completed > 0 && run.completed == run.accepted, "{run:?}");
     Ok(())
 }
