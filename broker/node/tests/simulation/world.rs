@@ -17,7 +17,7 @@ use crate::network::Network;
 use crate::operator::Operator;
 use crate::plan::{Plan, Subject};
 use crate::scheduler::{now, tick};
-use crate::{full_queues, replicas, retained_limit, subscription_limit};
+use crate::{full_queues, knobs, replicas, retained_limit, subscription_limit};
 
 /// Name of the count of new leaders.
 pub(crate) const ELECTIONS: &str = "elections";
@@ -29,6 +29,8 @@ pub(crate) const HINTS: &str = "looks that found hints";
 const LIMIT: Duration = Duration::from_mins(1);
 /// Time without a packet for any client after which nothing more is expected.
 const SILENCE: Duration = Duration::from_secs(4);
+/// With small knobs, the time before [`LIMIT`] in which clients may keep receiving without such a silence.
+const DRAIN: Duration = Duration::from_mins(2);
 /// Interval at which conditions and leaders are looked at, and at which the operator acts.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -138,6 +140,11 @@ impl World {
 
     fn run_until_silent(&mut self) {
         let since = now();
+        // With seven packet ids a session drains about 17 messages a second, and a long fault leaves it more than a thousand.
+        let is_receiving = |client: &Client| now() <= client.heard + SILENCE;
+        while knobs::are_small() && now() < since + DRAIN && self.clients.iter().any(is_receiving) {
+            self.run_for(LOOK);
+        }
         let is_done = |client: &Client| client.is_idle() && now() > client.heard.max(since) + SILENCE;
         self.run_until("all clients have their answers", |world| world.clients.iter().all(is_done));
     }
