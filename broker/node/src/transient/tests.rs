@@ -217,7 +217,7 @@ async fn a_large_message_does_not_keep_a_silent_stream_open() {
 }
 
 /// A late `Known` would let SUBACKs of the next epoch go early, and a late message would make its first one a repetition.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_next_one() {
     let (node, epoch) = (NodeId::new(2), NodeEpoch::new(1));
     let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(|_| 5), || ());
@@ -244,7 +244,8 @@ async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_n
     assert!(matches!(answer(), FromTransient::Receipt { number: 1, matched: 5 }));
 }
 
-#[tokio::test]
+/// The clock is paused, or a stream would yield on a busy machine.
+#[tokio::test(start_paused = true)]
 async fn a_qos_0_message_of_a_former_stream_does_not_follow_one_of_the_next_stream() {
     publish_on_two_streams(|_, message| ToTransient::Qos0(message));
     publish_on_two_streams(|number, message| ToTransient::Message(Box::new(Numbered { number, message })));
@@ -427,7 +428,7 @@ async fn only_subscriptions_above_qos_0_call_for_barriers() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stream_waits_for_hints_only_when_it_brings_a_message() {
     let (incoming, (out, answers)) =
         (Incoming::new(Filters::new(1 << 20), Arc::new(|_| 1), || ()), mpsc::unbounded_channel());
