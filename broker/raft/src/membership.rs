@@ -76,7 +76,10 @@ impl Group {
             }
         }
         let status = self.status();
-        let behind = voters.keys().copied().find(|id| !status.voters.contains_key(id) && !status.is_close(*id, CLOSE));
+        // The leader itself may be a learner, and has no lag.
+        let is_ready =
+            |id: &NodeId| status.voters.contains_key(id) || id == self.raft.node_id() || status.is_close(*id, CLOSE);
+        let behind = voters.keys().copied().find(|id| !is_ready(id));
         let ids: BTreeSet<NodeId> = voters.keys().copied().collect();
         let current: BTreeSet<NodeId> = status.voters.keys().copied().collect();
         if behind.is_none() && (status.joint || ids != current) {

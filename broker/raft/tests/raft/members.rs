@@ -64,3 +64,14 @@ fn a_successor_that_answers_is_preferred_to_one_that_lacks_less() {
     let status = GroupStatus { lag, silent: [down].into(), ..GroupStatus::default() };
     assert_eq!(status.successor([down, slower, slow].into_iter()), Some(slow));
 }
+
+/// A new leader may complete a change that makes it a learner, while the cluster grows again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_a_learner_becomes_a_voter_again() {
+    let cluster = TestCluster::formed(quiet()).await;
+    let (all, id) = (members(&[(1, 0), (2, 1), (3, 2)]), NodeId::new(cluster.leader(GROUP).await));
+    let (own, others) = all.clone().into_iter().partition(|(node, _)| *node == id);
+    cluster.set_voters(GROUP, &others, &own).await;
+    cluster.set_voters(GROUP, &all, &members(&[])).await;
+    assert_eq!(cluster.cluster(cluster.leader(GROUP).await).status(GROUP).voters, all);
+}
