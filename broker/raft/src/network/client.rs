@@ -61,7 +61,7 @@ pub(in super::super) struct Factory {
     pub(in super::super) log: Arc<LogProgress>,
     /// Last transfer of the leadership that this node has begun.
     pub(in super::super) transfer: watch::Receiver<Option<Transfer>>,
-    /// Whether all followers get each entry and each commit at once.
+    /// True if nodes read their replicas of this group. The leader then sends entries and commit indexes without delay.
     pub(in super::super) serves_reads: bool,
 }
 

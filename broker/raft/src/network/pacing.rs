@@ -30,7 +30,7 @@ const LATE_ROUND_TRIPS: u32 = 2;
 pub(super) struct Pacer {
     log: Arc<LogProgress>,
     transfer: watch::Receiver<Option<Transfer>>,
-    /// Whether the last answer came after the commit of its entries.
+    /// True if the leader had already committed the entries that this follower acknowledged last.
     is_spare: watch::Sender<bool>,
     timing: Mutex<Timing>,
 }
