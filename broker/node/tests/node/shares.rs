@@ -160,6 +160,18 @@ async fn a_message_that_is_withheld_between_an_unsubscribe_and_a_subscribe_goes_
     assert_eq!([receive(&mut second).await.0, receive(&mut second).await.0], ["0", "1"]);
 }
 
+#[tokio::test]
+async fn a_message_that_is_withheld_before_the_unsubscribe_is_committed_goes_to_another_member() {
+    let cluster = TestCluster::formed(1).await;
+    let [mut first, mut second, _] = two_members(&cluster, 600).await;
+    let (_in_work, (_, denied)) = (receive(&mut first).await, receive(&mut first).await);
+    let unsubscribed = first.session.unsubscribe(vec![filter(SHARE).filter]);
+    first.session.withhold(denied);
+    unsubscribed.await;
+    first.session.subscribe(vec![filter(SHARE)]).await;
+    assert_eq!([receive(&mut second).await.0, receive(&mut second).await.0], ["0", "1"]);
+}
+
 /// The UNSUBSCRIBE runs on another thread. Its answer seldom comes in the middle of the acknowledgement, unless that is made to sleep.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_that_are_acknowledged_during_an_unsubscribe_go_to_no_other_member() {

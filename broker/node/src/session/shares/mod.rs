@@ -4,7 +4,7 @@
 //! Messages of shares have packet ids above those of other deliveries. The ids count per connection, since a message
 //! that the client does not acknowledge goes to another member.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use covey_codec::topic::is_shared;
@@ -48,8 +48,8 @@ const PACKET_STEP: u64 = 10_127;
 pub(super) struct Shares {
     /// Receive Maximum of the client.
     receive_maximum: u16,
-    /// Texts of the shared subscriptions.
-    joined: BTreeSet<Box<str>>,
+    /// Texts of the shared subscriptions, each with the value that [`Left::has_withheld`] begins with.
+    joined: BTreeMap<Box<str>, bool>,
     /// Shares that the client has left, and whose messages it may still work on. Their leaders hand those to no other member.
     left: BTreeMap<Box<str>, Left>,
     /// Number of SUBSCRIBEs for each share that have not asked its shard yet.
@@ -71,7 +71,7 @@ pub(super) struct Shares {
 }
 
 /// A share that the client has left.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct Left {
     /// True once the leader has answered, and so hands out no more.
     is_answered: bool,
@@ -130,15 +130,16 @@ impl Shares {
     /// Notes a share as joined.
     pub(super) fn join(&mut self, share: &str) {
         self.forget_left(share);
-        if self.joined.insert(share.into()) {
+        if !self.joined.contains_key(share) {
+            self.joined.insert(share.into(), false);
             self.set_text_bytes(self.text_bytes + TEXT_COPIES * share.len());
         }
     }
 
     /// Notes a joined share as left. Returns whether it was joined.
     fn leave(&mut self, share: &str) -> bool {
-        let Some(share) = self.joined.take(share) else { return false };
-        self.left.insert(share, Left::default());
+        let Some((share, has_withheld)) = self.joined.remove_entry(share) else { return false };
+        self.left.insert(share, Left { is_answered: false, has_withheld });
         self.update_charge();
         true
     }
@@ -238,8 +239,10 @@ impl Shares {
     /// Does the same for a delivery that the client may not receive.
     pub(super) fn withhold(&mut self, packet: PacketId) -> Option<SharedMessage> {
         let message = self.acknowledge(packet)?;
-        if let Some(left) = self.left.get_mut(&*message.share) {
-            left.has_withheld = true;
+        // A share stays joined until the session's own shard has committed the UNSUBSCRIBE.
+        let left = self.left.get_mut(&*message.share).map(|left| &mut left.has_withheld);
+        if let Some(has_withheld) = left.or_else(|| self.joined.get_mut(&*message.share)) {
+            *has_withheld = true;
         }
         Some(message)
     }
@@ -249,7 +252,7 @@ impl SessionContext {
     /// Takes messages of all shares of the session for its connection.
     pub(super) fn open_shares(&self, local: &LocalSession) {
         let Some(shares) = local.used_shares().filter(|shares| !shares.is_closed) else { return };
-        for share in &shares.joined {
+        for share in shares.joined.keys() {
             self.shard_client_of(share).open_member(share, &local.client, local.owner, shares.window());
         }
     }
@@ -267,7 +270,7 @@ impl SessionContext {
             local.shares().forget_left(share);
             self.shard_client_of(share).close_member(share, &local.client, local.owner);
         }
-        for share in joined {
+        for share in joined.into_keys() {
             let shard = self.shard_client_of(&share);
             shard.close_member(&share, &local.client, local.owner);
             if !local.is_durable() {
@@ -386,7 +389,7 @@ impl NodeSession {
     pub(super) async fn leave_shares(&self, filters: &[Box<str>]) -> Vec<bool> {
         let local = &self.local;
         let leaves = filters.iter().map(|filter| async move {
-            if !local.used_shares().is_some_and(|shares| shares.joined.contains(filter)) {
+            if !local.used_shares().is_some_and(|shares| shares.joined.contains_key(filter)) {
                 return false;
             }
             let shard = self.context.shard_client_of(filter);
