@@ -54,6 +54,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 "user was removed or may no longer use the client id",
             ));
         };
+        // Not in `set_principal`: a client can authenticate again every second.
+        if !Arc::ptr_eq(&principal, &self.principal) {
+            self.denials = 0;
+        }
         self.set_principal(principal);
         Ok(())
     }
@@ -66,7 +70,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 self.pace = Pace::new(&self.context, principal.name(), self.peer, seat);
             }
             self.principal = principal;
-            self.denials = 0;
             self.checks_deliveries = true;
             self.revoke_subscriptions();
         }

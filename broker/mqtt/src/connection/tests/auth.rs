@@ -108,6 +108,19 @@ async fn a_reauthentication_replaces_the_rights_and_their_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reauthentication_allows_no_further_records_of_denials() {
+    let bench = Bench::new();
+    let mut client = admitted(&bench).await;
+    for _ in 0..10 {
+        reauthenticate(&mut client, "ann", "secret").await;
+        assert_eq!(client.recv().await, auth(ReasonCode::Success, "hello"));
+        client.send(subscribe(1, &[("denied", QoS::AtMostOnce)])).await;
+        client.suback().await;
+    }
+    assert_eq!(bench.rules.recorded.lock().len(), 8);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_reauthentication_that_fails_or_proves_another_user_closes_4_12_1_2() {
     for (name, password) in [("ann", "guess"), ("bob", "secret")] {
         let mut client = admitted(&Bench::new()).await;
