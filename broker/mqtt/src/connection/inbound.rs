@@ -67,6 +67,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             None => topic,
         };
         if let Some(packet_id) = packet_id {
+            // The connection ends before the turn of its answer. Nothing is kept, so the client's acknowledgements behind it are read.
+            if self.is_out_of_room {
+                return Ok(());
+            }
             match self.packet_ids.publish(packet_id, qos, dup, self.version)? {
                 Admission::Begin => self.check_receive_maximum()?,
                 Admission::Ignore => return Ok(()),
@@ -80,7 +84,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         // The node gives each publish a copy of the client id.
         let size = size + self.client_id.len() + properties.user_properties.len() * size_of::<(MqttStr, MqttStr)>();
         let message = Message { topic, payload, qos, retain, properties };
-        if (self.is_out_of_room && packet_id.is_some()) || !self.session.has_room(&message) {
+        if !self.session.has_room(&message) {
             self.refuse_publish(qos, packet_id, dup);
             return Ok(());
         }

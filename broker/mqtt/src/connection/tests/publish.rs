@@ -5,10 +5,11 @@ use covey_codec::{Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
 
 use super::client::{Client, connect, id, publish, text};
 use super::counts::Count;
+use super::deliver::delivery;
 use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
 use crate::connection::{Closed, Limits};
-use crate::session::Published;
+use crate::session::{Event, Published};
 
 fn published(calls: &[Call]) -> Vec<(String, QoS, Option<u16>)> {
     let one = |call: &Call| match call {
@@ -109,6 +110,22 @@ async fn a_publish_without_room_is_not_taken_and_not_overtaken() {
     client.send(Packet::Publish(publish(QoS::AtLeastOnce, 2))).await;
     client.expect_close().await;
     assert!(!bench.fake.calls().iter().any(|call| matches!(call, Call::Publish(..))));
+}
+
+/// Only its acknowledgements make room on a full volume. After a reconnect they are behind all the publishes that it sends again.
+#[tokio::test(start_paused = true)]
+async fn a_client_with_many_publishes_without_room_can_acknowledge_its_messages() {
+    let bench = Bench::new();
+    bench.fake.set_full(true);
+    let mut client = bench.connect(V311).await;
+    let to = |topic, number| Packet::Publish(Publish { topic: text(topic), ..publish(QoS::AtLeastOnce, number) });
+    client.send_all((1..=20).map(|number| to(if number <= 10 { "t" } else { "ignored" }, number))).await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(7), 1))).await;
+    assert!(matches!(client.recv().await, Packet::Publish(_)));
+    client.send(Packet::PubAck(Ack::success(id(7)))).await;
+    client.ping().await;
+    assert_eq!(bench.fake.calls(), [Call::Acknowledge(id(7))]);
+    assert_eq!(client.expect_close().await, 30 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
