@@ -14,7 +14,7 @@ use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::attacks::{Attack, Target};
 use super::cores::yield_to_others;
-use super::probe::Probe;
+use super::probe::{self, Probe};
 use super::{RETURNED_AFTER, duration, latency_slack, resident, target};
 use crate::folder;
 use crate::listeners::Authority;
@@ -68,7 +68,7 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
     let (folder, authority, time) = (folder().await?, Authority::new()?, duration()?);
     allow_many_sockets()?;
     let file = folder.path().join("cluster.yaml");
-    authority.write(&file, 1)?;
+    std::fs::write(&file, authority.manifest(1)? + probe::USER)?;
     let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
     let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
     // One ordinary client on each listener, for what a broker allocates once.
@@ -80,7 +80,7 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
         // The calm time is long enough for the broker to release what these clients have left.
         warm_up(&local.address(0)).await?;
     }
-    let mut probe = Probe::start(local.address(0), Options::nobody("probe"))?;
+    let mut probe = Probe::transient(&local)?;
     if is_long {
         yield_to_others()?;
     }

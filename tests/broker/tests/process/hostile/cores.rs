@@ -11,7 +11,7 @@ use covey_tests::local::binary;
 pub(super) enum Cores {
     /// All have all cores, and the same priority.
     Shared,
-    /// Brokers have core 0 and clients core 1. Attackers and the attacked broker run only while no other thread wants their core.
+    /// Brokers have core 0 and clients core 1. The control broker and the clients that measure have real-time priority, which needs root.
     Separate,
 }
 
@@ -31,12 +31,13 @@ impl Cores {
         Ok(command)
     }
 
-    /// Places this process and the broker with this process id. The attackers must run on the only worker of the runtime. Threads inherit
-    /// their priority, so that worker must start no probe.
-    pub(super) async fn arrange(self, attacked: u32) -> Result<()> {
+    /// Places this process and the control broker, which has this process id. The attackers must run on the only worker of the runtime.
+    /// Threads inherit their priority, so that worker must start no probe.
+    pub(super) async fn arrange(self, control: u32) -> Result<()> {
         if self == Self::Separate {
             run("taskset", &["--all-tasks", "--pid", "--cpu-list", "1", &std::process::id().to_string()])?;
-            run("chrt", &["--all-tasks", "--idle", "--pid", "0", &attacked.to_string()])?;
+            run("chrt", &["--all-tasks", "--fifo", "--pid", "1", &control.to_string()])?;
+            run("chrt", &["--fifo", "--pid", "1", &own_thread()?])?;
             tokio::spawn(async { yield_to_others() }).await??;
         }
         Ok(())
@@ -46,8 +47,11 @@ impl Cores {
 /// Gives this thread, which runs the attackers and their TLS, a core only while no other wants it. Real attackers take no
 /// processor time from the broker's machine.
 pub(super) fn yield_to_others() -> Result<()> {
-    let thread = std::fs::read_link("/proc/thread-self")?;
-    run("chrt", &["--idle", "--pid", "0", &thread.file_name().unwrap_or_default().to_string_lossy()])
+    run("chrt", &["--idle", "--pid", "0", &own_thread()?])
+}
+
+fn own_thread() -> Result<String> {
+    Ok(std::fs::read_link("/proc/thread-self")?.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<()> {

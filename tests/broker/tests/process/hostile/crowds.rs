@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_tests::Result;
-use covey_tests::client::Options;
 use covey_tests::crowd::allow_many_sockets;
 use covey_tests::local::{Local, binary, free_ports};
 use tokio::process::Command;
@@ -14,14 +13,10 @@ use tokio::time::sleep;
 
 use super::attacks::{Crowd, Target};
 use super::duration;
-use super::probe::Probe;
+use super::probe::{self, Probe};
 use crate::listeners::Authority;
 use crate::{folder, series};
 
-/// The other user. The crowd has none.
-const USER: &str = "---\napiVersion: covey.io/v1alpha1\nkind: MqttUser\nmetadata: {name: other}\nspec:\n  \
-                    clusterRef: {name: prod}\n  authentication: {password: {generate: true}}\n  \
-                    acl: [{allow: [Publish, Subscribe], topics: [probe]}]\n";
 /// Time without the crowd, in which the latency is measured.
 const CALM: Duration = Duration::from_secs(2);
 /// Time after which the metrics of a broker show a new leader.
@@ -40,7 +35,7 @@ async fn p99_beside(crowd: Crowd, members: usize, brokers: usize, threads: &str)
     let (folder, mut command) = (folder().await?, Command::new(binary()?));
     allow_many_sockets()?;
     let file = folder.path().join("cluster.yaml");
-    std::fs::write(&file, Authority::new()?.manifest(3)? + USER)?;
+    std::fs::write(&file, Authority::new()?.manifest(3)? + probe::USER)?;
     command.env("TOKIO_WORKER_THREADS", threads);
     let local = Local::start_by(command, &file, &folder.path().join("data"), free_ports(4)?).await?;
     let target = Target { streams: (0..brokers).map(|broker| local.address(broker)).collect(), ..Target::default() };
@@ -48,7 +43,7 @@ async fn p99_beside(crowd: Crowd, members: usize, brokers: usize, threads: &str)
     for member in 0..members {
         attacks.push(crowd.connect(&target, member).await?);
     }
-    let mut probe = Probe::start(local.address(0), Options::new("probe", "other", &local.password("other")?))?;
+    let mut probe = Probe::durable(&local)?;
     sleep(CALM).await;
     let (calm, changes) = (probe.p99().await?, leader_changes(&local).await?);
 

@@ -14,7 +14,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use covey_tests::client::Options;
 use covey_tests::local::{Local, free_ports};
 use covey_tests::{Result, wait};
 use tokio::task::JoinSet;
@@ -73,17 +72,36 @@ fn duration() -> Result<Duration> {
     number("COVEY_TEST_ATTACK_SECONDS", SECONDS).map(Duration::from_secs)
 }
 
-/// Returns the manifest with the `mqtt.rates` that `COVEY_TEST_RATES` has as YAML. The default is none.
+/// Returns the `mqtt.rates` that `COVEY_TEST_RATES` has as YAML. The default is none.
 #[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
+fn rates() -> Option<String> {
+    std::env::var("COVEY_TEST_RATES").ok()
+}
+
+/// Returns the manifest with the [`rates`].
 fn with_rates(manifest: &str) -> Result<String> {
-    let Ok(rates) = std::env::var("COVEY_TEST_RATES") else { return Ok(manifest.to_owned()) };
+    let Some(rates) = rates() else { return Ok(manifest.to_owned()) };
     let (head, spec) = manifest.split_once("\nspec:\n").context("the manifest has no spec")?;
     Ok(format!("{head}\nspec:\n  mqtt: {{rates: {rates}}}\n{spec}"))
 }
 
-/// Returns the time beyond the doubled p99 for attacks of this duration.
+/// Returns the attacks that `COVEY_TEST_ATTACKS` names, separated by commas. The default is all.
+#[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
+fn chosen() -> Result<Vec<(Attack, usize)>> {
+    let Ok(names) = std::env::var("COVEY_TEST_ATTACKS") else { return Ok(ATTACKS.to_vec()) };
+    let find = |name| ATTACKS.into_iter().find(|(attack, _)| format!("{attack:?}") == name);
+    names.split(',').map(|name| find(name).with_context(|| format!("no attack is named {name}"))).collect()
+}
+
+/// Returns the time beyond the doubled p99 for attacks of this duration. A broker with rates and a core of its own gets none.
 fn latency_slack(time: Duration) -> Duration {
-    if time == Duration::from_secs(SECONDS) { LATENCY_SLACK_BESIDE_OTHERS } else { LATENCY_SLACK }
+    if time == Duration::from_secs(SECONDS) {
+        LATENCY_SLACK_BESIDE_OTHERS
+    } else if rates().is_some() && Cores::from_environment() == Cores::Separate {
+        Duration::ZERO
+    } else {
+        LATENCY_SLACK
+    }
 }
 
 /// Finds the ways to the listeners of broker 0.
@@ -165,7 +183,7 @@ impl Scene {
     /// Makes each attack for this time. `calm` has both p99 without one.
     async fn attack(&mut self, time: Duration, calm: [Duration; 2]) -> Result<()> {
         let mut late = vec![];
-        for (attack, attackers) in ATTACKS {
+        for (attack, attackers) in chosen()? {
             let sockets = run(attack, attackers, &self.target, time).await;
             let p99 = self.report(&format!("{attack:?} with {sockets} sockets")).await?;
             assert!(sockets >= attackers, "{attack:?}: only {sockets} of {attackers} attackers have connected");
@@ -182,14 +200,13 @@ impl Scene {
 async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<()> {
     let (folder, authority, time, cores) = (folder().await?, Authority::new()?, duration()?, Cores::from_environment());
     let file = folder.path().join("cluster.yaml");
-    std::fs::write(&file, with_rates(&authority.manifest(1)?)?)?;
+    std::fs::write(&file, with_rates(&authority.manifest(1)?)? + probe::USER)?;
     let start = async |name| Local::start_by(cores.covey()?, &file, &folder.path().join(name), free_ports(4)?).await;
     let (local, other) = (start("attacked").await?, start("control").await?);
     let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
-    cores.arrange(pid).await?;
-    let probe_of = |broker: &Local| Probe::start(broker.address(0), Options::nobody("probe"));
-    let durable = Probe::start(local.address(0), Options { clean_start: false, ..Options::nobody("durable") })?;
-    let mut scene = Scene { pid, target, probe: probe_of(&local)?, durable, control: probe_of(&other)? };
+    cores.arrange(other.pid(0)?).await?;
+    let (probe, durable, control) = (Probe::transient(&local)?, Probe::durable(&local)?, Probe::transient(&other)?);
+    let mut scene = Scene { pid, target, probe, durable, control };
     let mut at_start = None;
 
     for round in 1..=number("COVEY_TEST_ATTACK_ROUNDS", 1)? {

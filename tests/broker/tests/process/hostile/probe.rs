@@ -1,14 +1,20 @@
 //! A client that behaves, and measures how long its messages take.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use covey_codec::ReasonCode;
 use covey_tests::Result;
 use covey_tests::client::{Client, Options};
+use covey_tests::local::Local;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+/// The user of the probes. Attackers are anonymous.
+pub(super) const USER: &str = "---\napiVersion: covey.io/v1alpha1\nkind: MqttUser\nmetadata: {name: other}\nspec:\n  \
+                               clusterRef: {name: prod}\n  authentication: {password: {generate: true}}\n  \
+                               acl: [{allow: [Publish, Subscribe], topics: [durable, transient]}]\n";
 /// Pause between two messages.
 const PAUSE: Duration = Duration::from_millis(5);
 /// Longest wait for a message.
@@ -21,8 +27,21 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Starts the client, which stops when this value is dropped.
-    pub(super) fn start(address: String, options: Options) -> Result<Self> {
+    /// Starts a client with a durable session on the first broker of a cluster that has [`USER`].
+    pub(super) fn durable(local: &Local) -> Result<Self> {
+        Self::start(local, "durable", false)
+    }
+
+    /// The same with a transient session.
+    pub(super) fn transient(local: &Local) -> Result<Self> {
+        Self::start(local, "transient", true)
+    }
+
+    /// The client stops when the result is dropped. Each kind has an address, and so rates, of its own. Attackers have 127.0.0.1.
+    fn start(local: &Local, client_id: &str, clean_start: bool) -> Result<Self> {
+        let options = Options::new(client_id, "other", &local.password("other")?);
+        let from = Some(Ipv4Addr::new(127, 0, 0, 2 + u8::from(clean_start)));
+        let (address, options) = (local.address(0), Options { clean_start, from, ..options });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (sender, latencies) = mpsc::unbounded_channel();
         std::thread::spawn(move || runtime.block_on(measure(&address, &options, &sender)));
