@@ -1693,7 +1693,7 @@ spec:
                       rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   rates:
                     default: {}
-                    description: "How fast clients may connect and publish. Default: as fast as they can."
+                    description: "How fast clients may connect and publish. Long or frequent SUBSCRIBEs and other packets count too, as one message for each 32 bytes. A short SUBSCRIBE, the pings of a keep alive and awaited acknowledgements are free. Default: as fast as they can."
                     properties:
                       bytesPerAddress:
                         description: "Bytes per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."

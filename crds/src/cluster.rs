@@ -200,7 +200,7 @@ pub struct Mqtt {
     /// Longest keep alive of MQTT 5 clients, 10s to 18h; the broker tells it to those that want a longer one or none. Default: clients decide.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_keep_alive: Option<Time>,
-    /// How fast clients may connect and publish. Default: as fast as they can.
+    /// How fast clients may connect and publish. Long or frequent SUBSCRIBEs and other packets count too, as one message for each 32 bytes. A short SUBSCRIBE, the pings of a keep alive and awaited acknowledgements are free. Default: as fast as they can.
     pub rates: Rates,
     /// Bans clients that connect again and again; {} takes the defaults. Absent: no such bans.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -49,6 +49,15 @@ impl Bucket {
         self.full_at = self.full_at.max(now) + self.time_for(count);
     }
 
+    /// Takes `count` if the bucket holds that much, and returns whether it did.
+    pub fn try_take(&mut self, count: u32, now: Instant) -> bool {
+        let has_enough = self.full_at.max(now) + self.time_for(count) <= now + self.rate.burst;
+        if has_enough {
+            self.take(count, now);
+        }
+        has_enough
+    }
+
     /// Returns the time until the bucket holds one to take; zero if it does.
     pub fn wait(&self, now: Instant) -> Duration {
         (self.full_at + self.time_for(1)).saturating_duration_since(now + self.rate.burst)

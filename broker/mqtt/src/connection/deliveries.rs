@@ -159,6 +159,16 @@ impl Deliveries {
         !self.stages.is_empty()
     }
 
+    /// Returns whether a delivery awaits its PUBACK or PUBREC.
+    pub(super) fn awaits_receipt(&self, id: PacketId) -> bool {
+        matches!(self.stages.get(&id), Some(Stage::Sent(_)))
+    }
+
+    /// Returns whether a delivery awaits its PUBCOMP.
+    pub(super) fn awaits_completion(&self, id: PacketId) -> bool {
+        self.stages.get(&id) == Some(&Stage::Received)
+    }
+
     /// Returns whether a PUBREC gets its PUBREL. One for a PUBLISH of an earlier connection does not, because that PUBLISH must
     /// not be sent again after a PUBREL ([MQTT-4.3.3-6]). The client repeats its PUBREC when the PUBLISH comes.
     pub(super) fn may_release(&self, id: PacketId) -> bool {

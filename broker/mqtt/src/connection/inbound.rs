@@ -11,6 +11,7 @@ use futures::FutureExt;
 use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
 use super::open::Connection;
+use super::pace::Kind;
 use super::packet_ids::Admission;
 use super::replies::{Order, Reply};
 use crate::session::{Ended, Message, Published, Session, Sessions, exchange_bytes};
@@ -56,6 +57,22 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
         }
         Ok(())
+    }
+
+    /// Counts a packet in the rates of the client, before it is handled. It has `size` bytes, of which an alias has replaced `omitted`.
+    pub(super) fn count_in_rates(&mut self, packet: &Packet, size: usize, omitted: usize) {
+        let Some(pace) = &mut self.pace else { return };
+        let kind = match packet {
+            Packet::Publish(_) => Kind::Publish(omitted),
+            Packet::Subscribe(_) | Packet::Unsubscribe(_) => Kind::Subscription,
+            Packet::PubAck(ack) | Packet::PubRec(ack) if self.deliveries.awaits_receipt(ack.packet_id) => Kind::Awaited,
+            Packet::PubComp(ack) if self.deliveries.awaits_completion(ack.packet_id) => Kind::Awaited,
+            Packet::PubRel(ack) if self.packet_ids.awaits_release(ack.packet_id) => Kind::Awaited,
+            Packet::PubRec(ack) if self.deliveries.may_release(ack.packet_id) => Kind::Committing,
+            Packet::PubRel(_) => Kind::Committing,
+            _ => Kind::Other,
+        };
+        pace.count(kind, size);
     }
 
     fn on_publish(&mut self, publish: Publish, size: usize) -> Result<(), Ending> {

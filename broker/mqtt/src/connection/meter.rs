@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::pace::rate;
-use super::shared_rate::{SharedRate, Unit};
+use super::shared_rate::{Cost, SharedRate, Unit};
 
 /// Most buckets of a meter that no connection holds. Further ones are forgotten, and begin full.
 const UNUSED_MAX: usize = 10_000;
@@ -70,7 +70,7 @@ impl Meter {
     /// Takes one from the bucket of the key. Returns false, and takes nothing, if it is empty.
     fn admits(&self, key: impl Hash) -> bool {
         let now = Instant::now();
-        self.bucket(key, now).try_take(0, now)
+        self.bucket(key, now).try_take(Cost::one(0), now)
     }
 }
 
@@ -204,7 +204,7 @@ mod tests {
         let now = Instant::now();
         let held = meters.buckets("", address(0), now);
         for number in 1..3 * UNUSED_MAX {
-            assert!(meters.buckets("", address(number), now)[0].try_take(1, now));
+            assert!(meters.buckets("", address(number), now)[0].try_take(Cost::one(1), now));
             assert!(meters.count() <= UNUSED_MAX + 1);
         }
         meters.release();

@@ -183,7 +183,7 @@ enum Wake {
     Reply(Reply),
     /// The access rules or the bans changed, or a listener refuses certificates that it has accepted.
     Rules,
-    /// A PUBLISH has passed the rates that the client shares with others.
+    /// A packet has passed the rates that the client shares with others.
     Admitted,
     /// The drain asks this connection to end.
     Leave,
@@ -436,7 +436,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 break;
             }
             if let Some(pace) = &mut self.pace
-                && self.input.next_publish().is_some_and(|size| !pace.admits_publish(size))
+                && self.input.next_request().is_some_and(|request| !pace.admits(request))
             {
                 self.keep_alive.touch(began);
                 break;
@@ -447,9 +447,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             let size = size + omitted;
             self.keep_alive.touch(began);
             self.context.observer.received(&packet);
-            if let Some(pace) = &mut self.pace {
-                pace.count(&packet, size, omitted);
-            }
+            self.count_in_rates(&packet, size, omitted);
             let (handled, is_crowded) = crowding::watch(|| self.on_packet(packet, size, completed));
             handled?;
             if is_crowded || began.elapsed() >= TURN {

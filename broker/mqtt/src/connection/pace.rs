@@ -6,6 +6,9 @@
 //! A packet is taken from the client's own buckets after it was read. A PUBLISH is taken from the shared ones before it is read, or
 //! thousands of connections could each overdraw them by one packet. It passes them from the narrowest to the widest, so a user
 //! above its rate does not use up that of the listener.
+//!
+//! Other packets can cost as much as a PUBLISH, so they count as publishes when they exceed the connection's allowances. Only the
+//! acknowledgements that the broker awaits are always free (docs/adr/0078-rates-of-other-packets.md).
 
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -14,7 +17,6 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use covey_codec::Packet;
 use covey_contract::rate::{Bucket, Rate};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -22,23 +24,63 @@ use tokio::time::Instant;
 
 use super::Context;
 use super::quota::Seat;
-use super::shared_rate::{SharedRate, Unit};
+use super::shared_rate::{Cost, SharedRate, Unit};
 
 /// Time whose worth of connections, publishes and bytes may come at once: devices send what they collected while they were
 /// offline.
 const BURST: Duration = Duration::from_secs(10);
+
+/// Bytes of another packet that count as one publish. That is about one filter, which costs as much as a durable message. The filters
+/// themselves cannot be counted before the packet is read.
+const BYTES_PER_PUBLISH: usize = 32;
+/// Other packets, as publishes, that a connection has free: enough for the shortest keep alive, for a new token, and for the
+/// acknowledgements that a client repeats after a reconnect.
+const ALLOWANCE: Rate = Rate { per_second: NonZeroU32::new(2).unwrap(), burst: Duration::from_secs(128) };
+/// Those of them that may cause commits before the shared rates count them: the SUBSCRIBE of a usual client. Each new connection gets the
+/// burst, so a larger one would let a client keep the node busy by reconnecting.
+const COMMIT_ALLOWANCE: Rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from_secs(8) };
+/// Bytes of another packet that pass the shared rates together. A whole packet could overdraw them by thousands of publishes.
+const PART_BYTES: usize = 1024;
+/// Most bytes of an acknowledgement that is free. Its properties could fill a packet.
+const ACKNOWLEDGEMENT_BYTES: usize = 256;
 
 /// Returns a rate of `mqtt.rates` with its burst.
 pub(super) fn rate(per_second: NonZeroU32) -> Rate {
     Rate { per_second, burst: BURST }
 }
 
-/// The progress of the next PUBLISH through the shared rates.
-enum NextPublish {
+/// A packet that is counted before it is read, with its size in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Request {
+    Publish(usize),
+    /// SUBSCRIBE or UNSUBSCRIBE.
+    Subscription(usize),
+}
+
+/// The kind of a packet that was read.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Kind {
+    /// A PUBLISH, with the bytes of a topic that an alias has replaced.
+    Publish(usize),
+    /// A SUBSCRIBE or UNSUBSCRIBE.
+    Subscription,
+    /// An acknowledgement that the broker awaits.
+    Awaited,
+    /// Another acknowledgement for which a durable session commits.
+    Committing,
+    Other,
+}
+
+/// The progress of a packet through the shared rates. Each future resolves when the packet has passed the rest of them.
+enum Progress {
+    /// The next packet is not counted yet.
     Unseen,
-    /// The future resolves when it has passed the rest of them.
+    /// The next packet is a [`Request`] that waits.
     Waiting(BoxFuture<'static, ()>),
+    /// It may be read.
     Admitted,
+    /// The last packet was counted after it was read, and waits.
+    Owing(BoxFuture<'static, ()>),
 }
 
 /// What a client may still send.
@@ -47,12 +89,15 @@ pub(super) struct Pace {
     publishes: Option<Bucket>,
     /// The same for the bytes of all packets.
     bytes: Option<Bucket>,
+    /// What is left of [`ALLOWANCE`].
+    allowance: Bucket,
+    /// What is left of [`COMMIT_ALLOWANCE`].
+    commit_allowance: Bucket,
     /// Counts the client in the quotas of its user; `None` if there are none.
     _seat: Option<Seat>,
-    /// Those quotas, and the rates of its user, address and listener. They count publishes only, so a client that sends none is not
-    /// paused by others.
+    /// Those quotas, and the rates of its user, address and listener.
     shared: Vec<Arc<SharedRate>>,
-    next_publish: NextPublish,
+    progress: Progress,
     /// Bytes of the topic that the last PUBLISH replaced by an alias. The shared rates count them with the next one.
     omitted: usize,
     /// End of the pause for its own rates. It stays set until [`Pace::resume`] finds that it has passed.
@@ -77,63 +122,97 @@ impl Pace {
         if seat.is_none() && publishes.is_none() && bytes.is_none() && shared.is_empty() {
             return None;
         }
-        let (next_publish, paused_until) = (NextPublish::Unseen, None);
         Some(Box::new(Self {
             publishes,
             bytes,
+            allowance: Bucket::full(ALLOWANCE, now),
+            commit_allowance: Bucket::full(COMMIT_ALLOWANCE, now),
             _seat: seat,
             shared,
-            next_publish,
+            progress: Progress::Unseen,
             omitted: 0,
-            paused_until,
+            paused_until: None,
             is_logged: false,
         }))
     }
 
-    /// Returns whether the next packet, a PUBLISH of `size` bytes, may be read. Otherwise the client is paused until
-    /// [`Pace::admission`] resolves.
-    pub(super) fn admits_publish(&mut self, size: usize) -> bool {
-        if matches!(self.next_publish, NextPublish::Unseen) {
-            let (now, size) = (Instant::now(), size + self.omitted);
-            let rest: Vec<_> = self.shared.iter().skip_while(|rate| rate.try_take(size, now)).cloned().collect();
-            self.next_publish = if rest.is_empty() {
-                NextPublish::Admitted
-            } else {
-                NextPublish::Waiting(Box::pin(take_from_each(rest, size)))
+    /// Returns whether the next packet may be read. Otherwise the client is paused until [`Pace::admission`] resolves.
+    pub(super) fn admits(&mut self, request: Request) -> bool {
+        if matches!(self.progress, Progress::Unseen) {
+            let now = Instant::now();
+            let waiting = match request {
+                Request::Publish(size) => self.take_publish(size, now),
+                Request::Subscription(size) => self.take_other(Kind::Subscription, size, now),
             };
+            self.progress = waiting.map_or(Progress::Admitted, Progress::Waiting);
         }
-        matches!(self.next_publish, NextPublish::Admitted)
+        matches!(self.progress, Progress::Admitted)
     }
 
-    /// Resolves when a PUBLISH that waits is admitted; never if none waits. Other clients wait for it, so the connection polls it
-    /// whatever else it waits for.
+    /// Takes a packet other than PUBLISH from the allowances, or else from the rates. If a shared one has no room, returns a future that
+    /// takes the rest.
+    fn take_other(&mut self, kind: Kind, size: usize, now: Instant) -> Option<BoxFuture<'static, ()>> {
+        let count = cost_of_other(size).count(Unit::Packets);
+        let commits = matches!(kind, Kind::Subscription | Kind::Committing);
+        if !self.allowance.try_take(count, now) {
+            self.count_publishes(count, now);
+        } else if !commits || self.commit_allowance.try_take(count, now) {
+            return None;
+        }
+        let mut taking = take_in_parts(self.shared.clone(), size).boxed();
+        (&mut taking).now_or_never().is_none().then_some(taking)
+    }
+
+    fn count_publishes(&mut self, count: u32, now: Instant) {
+        if let Some(publishes) = &mut self.publishes {
+            publishes.take(count, now);
+        }
+    }
+
+    /// Takes a PUBLISH from the shared rates. If one has no room, returns a future that takes it from that one and the wider ones.
+    fn take_publish(&self, size: usize, now: Instant) -> Option<BoxFuture<'static, ()>> {
+        let cost = Cost::one(size + self.omitted);
+        let rest: Vec<_> = self.shared.iter().skip_while(|rate| rate.try_take(cost, now)).cloned().collect();
+        (!rest.is_empty()).then(|| async move { take_from_each(&rest, cost).await }.boxed())
+    }
+
+    /// Resolves when a packet that waits has passed the shared rates; never if none waits. Other clients wait for it, so the connection
+    /// polls it whatever else it waits for.
     pub(super) fn admission(mut pace: Option<&mut Self>) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
-            let Some(Self { next_publish, .. }) = &mut pace else { return Poll::Pending };
-            let NextPublish::Waiting(waiting) = next_publish else { return Poll::Pending };
+            let Some(Self { progress, .. }) = &mut pace else { return Poll::Pending };
+            let (waiting, then) = match progress {
+                Progress::Waiting(waiting) => (waiting, Progress::Admitted),
+                Progress::Owing(waiting) => (waiting, Progress::Unseen),
+                _ => return Poll::Pending,
+            };
             ready!(waiting.poll_unpin(cx));
-            *next_publish = NextPublish::Admitted;
+            *progress = then;
             Poll::Ready(())
         })
     }
 
-    /// Takes a PUBLISH that waits out of its queue, because it will not be read.
+    /// Takes a packet that waits out of its queue, because no more will be read.
     pub(super) fn give_up(&mut self) {
-        self.next_publish = NextPublish::Unseen;
+        self.progress = Progress::Unseen;
     }
 
-    /// Counts a packet that was read, and begins a pause if a rate of the client is used up. It has `size` bytes, of which an alias
-    /// has replaced `omitted`.
-    pub(super) fn count(&mut self, packet: &Packet, size: usize, omitted: usize) {
+    /// Counts a packet of `size` bytes that was read, and begins a pause if a rate is used up.
+    pub(super) fn count(&mut self, kind: Kind, size: usize) {
         let now = Instant::now();
-        if matches!(packet, Packet::Publish(_)) {
-            (self.next_publish, self.omitted) = (NextPublish::Unseen, omitted);
-            if let Some(publishes) = &mut self.publishes {
-                publishes.take(1, now);
+        self.progress = Progress::Unseen;
+        match kind {
+            Kind::Publish(omitted) => {
+                self.omitted = omitted;
+                self.count_publishes(1, now);
             }
+            // It was counted before it was read.
+            Kind::Subscription => {}
+            Kind::Awaited if size <= ACKNOWLEDGEMENT_BYTES => {}
+            _ => self.progress = self.take_other(kind, size, now).map_or(Progress::Unseen, Progress::Owing),
         }
         if let Some(bytes) = &mut self.bytes {
-            bytes.take(Unit::Bytes.count(size), now);
+            bytes.take(Cost::one(size).count(Unit::Bytes), now);
         }
         let wait = self.publishes.iter().chain(&self.bytes).map(|bucket| bucket.wait(now)).max().unwrap_or_default();
         if !wait.is_zero() {
@@ -148,7 +227,7 @@ impl Pace {
 
     /// Returns whether the client is not read now.
     pub(super) fn is_paused(&self) -> bool {
-        self.paused_until.is_some() || matches!(self.next_publish, NextPublish::Waiting(_))
+        self.paused_until.is_some() || matches!(self.progress, Progress::Waiting(_) | Progress::Owing(_))
     }
 
     /// Returns the end of the pause for the client's own rates, if there is one.
@@ -156,7 +235,7 @@ impl Pace {
         self.paused_until
     }
 
-    /// Ends the pause if its time has passed, or if its PUBLISH is admitted.
+    /// Ends the pause if its time has passed, or if its packet has passed the shared rates.
     pub(super) fn resume(&mut self) {
         self.paused_until = self.paused_until.filter(|end| Instant::now() < *end);
         // A connection that checks many filters does not wait between its turns.
@@ -164,8 +243,19 @@ impl Pace {
     }
 }
 
-async fn take_from_each(rates: Vec<Arc<SharedRate>>, size: usize) {
+/// Returns the cost of these bytes of a packet other than PUBLISH.
+fn cost_of_other(bytes: usize) -> Cost {
+    Cost { packets: bytes.div_ceil(BYTES_PER_PUBLISH), bytes }
+}
+
+async fn take_in_parts(rates: Vec<Arc<SharedRate>>, size: usize) {
+    for taken in (0..size).step_by(PART_BYTES) {
+        take_from_each(&rates, cost_of_other(PART_BYTES.min(size - taken))).await;
+    }
+}
+
+async fn take_from_each(rates: &[Arc<SharedRate>], cost: Cost) {
     for rate in rates {
-        rate.take(size).await;
+        rate.take(cost).await;
     }
 }

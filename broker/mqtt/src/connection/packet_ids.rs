@@ -118,6 +118,11 @@ impl PacketIds {
         self.set(id, Some(Use::Received));
     }
 
+    /// Returns whether a publish awaits its PUBREL.
+    pub(super) fn awaits_release(&self, id: PacketId) -> bool {
+        self.uses.get(&id) == Some(&Use::Received)
+    }
+
     /// Handles PUBREL. An identifier that is not in use is accepted: it may be from an earlier connection of the
     /// session.
     ///

@@ -26,13 +26,26 @@ pub(super) enum Unit {
     Bytes,
 }
 
-impl Unit {
-    /// Returns what a packet of `size` bytes counts.
-    pub(super) fn count(self, size: usize) -> u32 {
-        match self {
-            Self::Packets => 1,
-            Self::Bytes => u32::try_from(size).unwrap_or(u32::MAX),
-        }
+/// What a packet takes from the buckets of each unit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cost {
+    pub(super) packets: usize,
+    pub(super) bytes: usize,
+}
+
+impl Cost {
+    /// Returns the cost of one PUBLISH or connection of this size.
+    pub(super) fn one(bytes: usize) -> Self {
+        Self { packets: 1, bytes }
+    }
+
+    /// Returns the part for buckets of this unit.
+    pub(super) fn count(self, unit: Unit) -> u32 {
+        let count = match unit {
+            Unit::Packets => self.packets,
+            Unit::Bytes => self.bytes,
+        };
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 }
 
@@ -57,48 +70,48 @@ impl SharedRate {
         self.bucket.lock().is_full(now)
     }
 
-    /// Takes a packet of `size` bytes. Returns `false`, and takes nothing, if the bucket is empty, or if others wait for what it holds.
-    pub(super) fn try_take(&self, size: usize, now: Instant) -> bool {
+    /// Takes a packet. Returns `false`, and takes nothing, if the bucket is empty, or if others wait for what it holds.
+    pub(super) fn try_take(&self, cost: Cost, now: Instant) -> bool {
         let kept = if Arc::strong_count(&self.waiting) > 1 { SURPLUS } else { Duration::ZERO };
-        self.take_above(kept, size, now).is_ok()
+        self.take_above(kept, cost, now).is_ok()
     }
 
-    /// Takes a packet of `size` bytes when those before it are taken and the bucket is not empty. The caller has to poll the future
+    /// Takes a packet when those before it are taken and the bucket is not empty. The caller has to poll the future
     /// or drop it, because all later packets wait for it.
-    pub(super) async fn take(&self, size: usize) {
-        if self.try_take(size, Instant::now()) {
+    pub(super) async fn take(&self, cost: Cost) {
+        if self.try_take(cost, Instant::now()) {
             return;
         }
         let _waiting = self.waiting.clone();
         let _turn = tokio::select! {
             biased;
             turn = self.turn.lock() => turn,
-            () = self.take_surplus(size) => return,
+            () = self.take_surplus(cost) => return,
         };
-        while let Err(wait) = self.take_above(Duration::ZERO, size, Instant::now()) {
+        while let Err(wait) = self.take_above(Duration::ZERO, cost, Instant::now()) {
             sleep(wait).await;
         }
     }
 
     /// Takes a packet once the bucket holds more than its queue takes out of it.
-    async fn take_surplus(&self, size: usize) {
+    async fn take_surplus(&self, cost: Cost) {
         loop {
             let waiting = u32::try_from(Arc::strong_count(&self.waiting)).unwrap_or(u32::MAX);
             sleep(LOOK_INTERVAL.max(LOOK_GAP * waiting)).await;
-            if self.take_above(SURPLUS, size, Instant::now()).is_ok() {
+            if self.take_above(SURPLUS, cost, Instant::now()).is_ok() {
                 return;
             }
         }
     }
 
     /// Takes a packet if the bucket holds more than it gains in the time `kept`. Otherwise returns the time until it does.
-    fn take_above(&self, kept: Duration, size: usize, now: Instant) -> Result<(), Duration> {
+    fn take_above(&self, kept: Duration, cost: Cost, now: Instant) -> Result<(), Duration> {
         let mut bucket = self.bucket.lock();
         let wait = now.checked_sub(kept).map_or(kept, |then| bucket.wait(then));
         if !wait.is_zero() {
             return Err(wait);
         }
-        bucket.take(self.unit.count(size), now);
+        bucket.take(cost.count(self.unit), now);
         Ok(())
     }
 }
@@ -113,11 +126,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_queue_wakes_no_more_often_than_a_short_one() {
+    async fn twenty_thousand_waiting_publishes_wake_a_few_thousand_times_a_second() {
         let rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from_secs(1) };
         let (rate, polls) = (SharedRate::full(rate, Unit::Packets, Instant::now()), Arc::new(AtomicUsize::new(0)));
         let wait = async |rate: Arc<SharedRate>, polls: Arc<AtomicUsize>| {
-            let mut taken = pin!(rate.take(1));
+            let mut taken = pin!(rate.take(Cost::one(1)));
             poll_fn(|cx| {
                 polls.fetch_add(1, Relaxed);
                 taken.as_mut().poll(cx)

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
+use super::pace::Request;
 use crate::budget::ALLOWANCE;
 
 /// Bytes of a read into an empty buffer. They go to the stack first, so that waiting for a read allocates nothing.
@@ -115,12 +116,15 @@ impl Input {
         self.bytes.reserve((size + HEAP_READ).saturating_sub(self.bytes.len()));
     }
 
-    /// Returns the size in bytes of the next packet if it is a PUBLISH that is not too large, and all of it or [`STACK_READ`] is
-    /// buffered. A header alone would cost its sender nothing.
-    pub(super) fn next_publish(&self) -> Option<usize> {
+    /// Returns the next packet if it is a request that is not too large, and all of it or [`STACK_READ`] is buffered. A header alone
+    /// would cost its sender nothing.
+    pub(super) fn next_request(&self) -> Option<Request> {
         let has_begun =
             |size: &usize| *size <= self.max_packet_size as usize && self.bytes.len() >= STACK_READ.min(*size);
-        Decoder::announced_publish(&self.bytes).filter(has_begun)
+        if self.is_subscription_next() {
+            return Decoder::announced(&self.bytes).filter(has_begun).map(Request::Subscription);
+        }
+        Decoder::announced_publish(&self.bytes).filter(has_begun).map(Request::Publish)
     }
 
     /// Returns whether the next packet has the type SUBSCRIBE or UNSUBSCRIBE (MQTT 5, 2.1.2).

@@ -15,6 +15,7 @@ mod listener;
 mod listener_limits;
 mod memory;
 mod on_denial;
+mod other_packets;
 mod pace;
 mod packet_ids;
 mod publish;

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 use super::client::{Client, connect, publish, text};
 use super::fake::Call;
 use super::{Bench, PEER, SECOND, V5, limits};
-use crate::connection::pace::Pace;
+use crate::connection::pace::{Pace, Request};
 use crate::connection::{Arrival, ClientCount, Limits, serve};
 use crate::listener::{Listener, Transport};
 
-fn limited(rates: Rates) -> Bench {
+pub(super) fn limited(rates: Rates) -> Bench {
     Bench::with(Limits { rates, max_connections: 100, ..limits() })
 }
 
@@ -69,13 +69,13 @@ async fn a_topic_counts_also_where_an_alias_stands_for_it() {
 }
 
 /// Returns the CONNECT of the user `ann`, or of an anonymous client if the name is empty.
-fn of_user(name: &str) -> Connect {
+pub(super) fn of_user(name: &str) -> Connect {
     let is_named = !name.is_empty();
     Connect { username: is_named.then(|| text(name)), password: is_named.then(|| "secret".into()), ..connect(V5) }
 }
 
 /// Connects, sends 20 publishes of 6 bytes, and leaves. Returns the seconds until the last one was read, rounded.
-async fn burst(bench: &Bench, user: &str, address: &str) -> u64 {
+pub(super) async fn burst(bench: &Bench, user: &str, address: &str) -> u64 {
     let (near, far) = tokio::io::duplex(4096);
     let arrival = Arrival { address: address.parse().unwrap(), ..bench.arrival() };
     bench.drain.tasks().spawn(serve(far, arrival, Arc::clone(&bench.context)));
@@ -113,12 +113,12 @@ async fn clients_share_the_rates_of_their_user_address_and_listener_and_no_other
 }
 
 /// Returns a publish of a little more than 1,000 bytes.
-fn kilobyte() -> Packet {
+pub(super) fn kilobyte() -> Packet {
     Packet::Publish(Publish { payload: Bytes::from(vec![0; 1000]), ..publish(QoS::AtMostOnce, 0) })
 }
 
 /// Connects 50 clients of the user `ann`, and then lets each send these packets.
-async fn crowd(bench: &Bench, packets: &[Packet]) -> Vec<Client> {
+pub(super) async fn crowd(bench: &Bench, packets: &[Packet]) -> Vec<Client> {
     let mut clients = Vec::new();
     for _ in 0..50 {
         clients.push(bench.connect_with(of_user("ann")).await);
@@ -188,12 +188,12 @@ async fn publishes_pass_a_queue_that_is_slower_than_its_rate() {
     let bench = limited(Rates { bytes_per_listener: NonZeroU32::new(100), ..Rates::default() });
     let [mut first, mut slow, mut early, mut late] =
         [(); 4].map(|()| Pace::new(&bench.context, "", PEER, None).unwrap());
-    assert!(first.admits_publish(1000) && !slow.admits_publish(1));
+    assert!(first.admits(Request::Publish(1000)) && !slow.admits(Request::Publish(1)));
     slow.resume();
     sleep(SECOND / 20).await;
-    assert!(!early.admits_publish(1), "the bucket holds little");
+    assert!(!early.admits(Request::Publish(1)), "the bucket holds little");
     sleep(SECOND).await;
-    assert!(late.admits_publish(2000));
+    assert!(late.admits(Request::Publish(2000)));
     slow.resume();
     assert!(slow.is_paused(), "the bucket is empty again");
 }
@@ -203,9 +203,9 @@ async fn publishes_pass_a_queue_that_is_slower_than_its_rate() {
 async fn a_publish_that_has_joined_such_a_queue_leaves_it_too() {
     let bench = limited(Rates { bytes_per_listener: NonZeroU32::new(100), ..Rates::default() });
     let [mut first, mut slow, mut behind] = [(); 3].map(|()| Pace::new(&bench.context, "", PEER, None).unwrap());
-    assert!(first.admits_publish(1000) && !slow.admits_publish(1));
+    assert!(first.admits(Request::Publish(1000)) && !slow.admits(Request::Publish(1)));
     slow.resume();
-    assert!(!behind.admits_publish(1));
+    assert!(!behind.admits(Request::Publish(1)));
     tokio::time::timeout(2 * SECOND, Pace::admission(Some(&mut behind))).await.unwrap();
 }
 
@@ -214,7 +214,7 @@ async fn a_publish_that_stops_waiting_leaves_its_turn_to_the_next_one() {
     let bench = limited(Rates { bytes_per_listener: NonZeroU32::new(100), ..Rates::default() });
     let mut paces: Vec<_> = (0..50).map(|_| Pace::new(&bench.context, "ann", PEER, None).unwrap()).collect();
     for (number, pace) in paces.iter_mut().enumerate() {
-        assert_eq!(pace.admits_publish(2000), number == 0);
+        assert_eq!(pace.admits(Request::Publish(2000)), number == 0);
         pace.resume();
     }
     let (mut last, begin) = (paces.pop().unwrap(), Instant::now());
