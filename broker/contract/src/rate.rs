@@ -49,7 +49,7 @@ impl Bucket {
         self.full_at = self.full_at.max(now) + self.time_for(count);
     }
 
-    /// Takes `count` if the bucket holds that much, and returns whether it did.
+    /// Removes `count` tokens and returns `true`. Returns `false` and removes none if the bucket has fewer tokens.
     pub fn try_take(&mut self, count: u32, now: Instant) -> bool {
         let has_enough = self.full_at.max(now) + self.time_for(count) <= now + self.rate.burst;
         if has_enough {

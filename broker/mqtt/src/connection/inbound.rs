@@ -84,7 +84,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             None => topic,
         };
         if let Some(packet_id) = packet_id {
-            // The connection ends before the turn of its answer. Nothing is kept, so the client's acknowledgements behind it are read.
+            // The connection closes before it could answer this publish. A queued reply would stop the reading of acknowledgements.
             if self.is_out_of_room {
                 return Ok(());
             }

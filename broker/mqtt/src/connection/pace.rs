@@ -30,18 +30,18 @@ use super::shared_rate::{Cost, SharedRate, Unit};
 /// offline.
 const BURST: Duration = Duration::from_secs(10);
 
-/// Bytes of another packet that count as one publish. That is about one filter, which costs as much as a durable message. The filters
-/// themselves cannot be counted before the packet is read.
+/// A packet other than PUBLISH counts as one publish per this many bytes. That is the size of a typical filter, which costs as
+/// much as a durable message. The broker must use the size, because it counts a SUBSCRIBE before it decodes the filters.
 const BYTES_PER_PUBLISH: usize = 32;
-/// Other packets, as publishes, that a connection has free: enough for the shortest keep alive, for a new token, and for the
-/// acknowledgements that a client repeats after a reconnect.
-const ALLOWANCE: Rate = Rate { per_second: NonZeroU32::new(2).unwrap(), burst: Duration::from_secs(128) };
-/// Those of them that may cause commits before the shared rates count them: the SUBSCRIBE of a usual client. Each new connection gets the
+/// Rate, in publishes, at which a connection may send packets other than PUBLISH without using `mqtt.rates`. It covers the shortest keep
+/// alive, a re-authentication, and the acknowledgements that a client repeats after a reconnect.
+const PACKET_ALLOWANCE: Rate = Rate { per_second: NonZeroU32::new(2).unwrap(), burst: Duration::from_secs(128) };
+/// Lower rate for packets that cause commits. It covers the SUBSCRIBE of a typical client. Each new connection gets the full
 /// burst, so a larger one would let a client keep the node busy by reconnecting.
 const COMMIT_ALLOWANCE: Rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from_secs(8) };
-/// Bytes of another packet that pass the shared rates together. A whole packet could overdraw them by thousands of publishes.
+/// The shared rates count a packet other than PUBLISH in parts of this size. A whole packet could overdraw them by thousands of publishes.
 const PART_BYTES: usize = 1024;
-/// Most bytes of an acknowledgement that is free. Its properties could fill a packet.
+/// Largest awaited acknowledgement that does not count as a publish. Properties can make one as large as any packet.
 const ACKNOWLEDGEMENT_BYTES: usize = 256;
 
 /// Returns a rate of `mqtt.rates` with its burst.
@@ -89,9 +89,9 @@ pub(super) struct Pace {
     publishes: Option<Bucket>,
     /// The same for the bytes of all packets.
     bytes: Option<Bucket>,
-    /// What is left of [`ALLOWANCE`].
+    /// Token bucket for packets other than PUBLISH. The rates count such a packet only if this bucket has too few tokens.
     allowance: Bucket,
-    /// What is left of [`COMMIT_ALLOWANCE`].
+    /// Second token bucket for packets that cause commits. The shared rates count such a packet if this bucket has too few tokens.
     commit_allowance: Bucket,
     /// Counts the client in the quotas of its user; `None` if there are none.
     _seat: Option<Seat>,
@@ -125,7 +125,7 @@ impl Pace {
         Some(Box::new(Self {
             publishes,
             bytes,
-            allowance: Bucket::full(ALLOWANCE, now),
+            allowance: Bucket::full(PACKET_ALLOWANCE, now),
             commit_allowance: Bucket::full(COMMIT_ALLOWANCE, now),
             _seat: seat,
             shared,

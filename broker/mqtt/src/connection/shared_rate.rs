@@ -26,7 +26,7 @@ pub(super) enum Unit {
     Bytes,
 }
 
-/// What a packet takes from the buckets of each unit.
+/// Tokens that one packet consumes: `packets` in a bucket that counts packets, and `bytes` in one that counts bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Cost {
     pub(super) packets: usize,
@@ -39,7 +39,7 @@ impl Cost {
         Self { packets: 1, bytes }
     }
 
-    /// Returns the part for buckets of this unit.
+    /// Returns the number of tokens for a bucket that counts in `unit`.
     pub(super) fn count(self, unit: Unit) -> u32 {
         let count = match unit {
             Unit::Packets => self.packets,

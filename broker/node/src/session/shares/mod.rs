@@ -48,7 +48,7 @@ const PACKET_STEP: u64 = 10_127;
 pub(super) struct Shares {
     /// Receive Maximum of the client.
     receive_maximum: u16,
-    /// Texts of the shared subscriptions, each with the value that [`Left::has_withheld`] begins with.
+    /// Texts of the shared subscriptions. The value is true if a message of the share was withheld from the client.
     joined: BTreeMap<Box<str>, bool>,
     /// Shares that the client has left, and whose messages it may still work on. Their leaders hand those to no other member.
     left: BTreeMap<Box<str>, Left>,
