@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
 
 use crate::lease::{Lease, Request};
-use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
+use crate::membership::{FormatLevel, Roster, has_replica, preferring, voters_of};
 use crate::network::Network;
 use crate::publish::{Attempt, Fill, RetainedMessages, Router, message};
 use crate::session::{NodeSessions, Surveyed};
@@ -303,15 +303,17 @@ impl Node {
         self.raft.transfer_leader(group, to)
     }
 
-    /// Transfers every leadership to the voter that answers and lacks the fewest entries. A transfer that fails is logged
-    /// and skipped.
+    /// Transfers every leadership to the voter that answers and lacks the fewest entries. Voters with a lease are preferred, since a
+    /// node without one may not reach meta, which the new leader of a shard needs. A transfer that fails is logged and skipped.
     pub fn transfer_leaders(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let led: Vec<GroupId> = self.groups_led().collect();
             for group in led {
-                let status = self.raft.status(group);
-                let others = status.voters.keys().copied().filter(|node| *node != self.id);
-                if let Some(to) = status.successor(others)
+                let (status, leased) = (self.raft.status(group), self.lease.leased());
+                let others = status.voters.keys().copied().filter(|node| *node != self.id).collect();
+                // A node that has just died still has its lease.
+                let others = preferring(others, |node| leased.contains(node) && status.is_close(*node, IN_SYNC_LAG));
+                if let Some(to) = status.successor(others.into_iter())
                     && let Err(error) = self.transfer_leader(group, to).await
                 {
                     debug!(%group, %error, "leadership not transferred");

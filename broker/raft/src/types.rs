@@ -321,7 +321,7 @@ impl GroupStatus {
     }
 
     /// Returns whether another replica answers this leader and lacks at most `entries`.
-    pub(super) fn is_close(&self, node: NodeId, entries: u64) -> bool {
+    pub fn is_close(&self, node: NodeId, entries: u64) -> bool {
         !self.silent.contains(&node) && self.lag.get(&node).copied().flatten().is_some_and(|lag| lag <= entries)
     }
 }

@@ -189,7 +189,7 @@ impl Membership {
 }
 
 /// Returns the preferred ones of the nodes; all of them if there are none.
-fn preferring(mut nodes: Vec<NodeId>, is_preferred: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+pub(crate) fn preferring(mut nodes: Vec<NodeId>, is_preferred: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
     if nodes.iter().any(&is_preferred) {
         nodes.retain(is_preferred);
     }

@@ -435,3 +435,26 @@ async fn qos_2_arrives_once_and_in_order_over_a_link_that_is_slow_and_stalls() {
 async fn qos_2_arrives_once_and_in_order_while_all_links_of_the_meta_leader_are_slow() {
     Box::pin(delay_links(&[1, 2])).await;
 }
+
+/// Both other voters have all entries, and the one with the lower id would win the tie.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_stops_hands_its_shard_to_one_with_a_lease() {
+    undisturbed(short_lease, async |cluster| {
+        let mut ordinals = [0, 1, 2];
+        ordinals.sort_by_key(|ordinal| cluster.node(*ordinal).id());
+        let [fenced, leased, stopping] = ordinals.map(|ordinal| cluster.node(ordinal));
+        let terms = [term_of(cluster, GroupId::META, ordinals[1]).await, term_of(cluster, SHARD, ordinals[2]).await];
+        cluster.all_serve().await;
+        cluster.links().cut(ordinals[0], ordinals[1]);
+        // The SUBACK of a durable session waits until the lease has expired. That of a transient one waits for a grant, which says so.
+        for expiry in [600, 0] {
+            let client = cluster.admit(ordinals[2], request(&format!("client-{expiry}"), expiry)).await;
+            during(cluster, &terms, within("SUBACK", client.session.subscribe(vec![filter("jobs")]))).await?;
+        }
+        assert!(!fenced.has_lease());
+        stopping.transfer_leaders().await;
+        assert_eq!(stopping.leader_of(SHARD), Some(leased.id()));
+        Some(())
+    })
+    .await;
+}
