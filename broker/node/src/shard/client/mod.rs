@@ -30,6 +30,7 @@ use self::members::Members;
 use self::serve::Search;
 use super::link::{Link, LinkSender};
 use super::wire::{Acknowledgement, Flush, FromShard, HeldSession, SharedDelivery, ToShard};
+use crate::clock::whole_seconds;
 use crate::membership::FormatLevel;
 use crate::publish::message::with_retained_index;
 use crate::publish::{Attempt, Fill};
@@ -101,7 +102,7 @@ struct State {
     /// Number of the last `Enqueue` of this epoch.
     number: u64,
     /// Messages without an outcome, by number. Boxed like the calls, since each removal of the oldest moves its neighbours.
-    enqueues: BTreeMap<u64, (Box<Enqueue>, oneshot::Sender<Outcome>, Charges)>,
+    enqueues: BTreeMap<u64, (Box<Kept>, oneshot::Sender<Outcome>, Charges)>,
     /// Moving average of the charge for the inboxes that recent messages have matched, in bytes.
     fan_out_bytes: usize,
     /// Id of the last call, from 1; it is not reset, so a late answer of an earlier epoch matches no call.
@@ -120,6 +121,24 @@ struct State {
     search: Option<Search>,
     /// Cancelled at a new epoch: the current link is closed.
     stale: CancellationToken,
+}
+
+/// A message that is kept for resending.
+#[derive(Debug)]
+struct Kept {
+    enqueue: Enqueue,
+    /// Time of the first attempt; `None` if the message does not expire.
+    since: Option<Instant>,
+}
+
+impl Kept {
+    /// Returns the message with the expiry that is left ([MQTT-3.3.2-6]). An expired one is sent too, because its number must not be missing.
+    fn resend(&self) -> ToShard {
+        let (mut enqueue, waited) =
+            (self.enqueue.clone(), self.since.map_or(0, |since| whole_seconds(since.elapsed())));
+        enqueue.publication.expiry = enqueue.publication.expiry.map(|expiry| expiry.saturating_sub(waited));
+        ToShard::Enqueue(enqueue)
+    }
 }
 
 /// Room of a message in the window, and in that of large messages.
@@ -235,7 +254,8 @@ impl ShardClient {
             let message = &enqueue.publication;
             state.send(|| ToShard::qos0(message, with_retained_index(message), Qos0Receivers::SubscribedAtQos0));
         }
-        state.enqueues.insert(number, (Box::new(enqueue), answer, charges));
+        let since = enqueue.publication.expiry.map(|_| Instant::now());
+        state.enqueues.insert(number, (Box::new(Kept { enqueue, since }), answer, charges));
         receiver
     }
 

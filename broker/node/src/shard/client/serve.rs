@@ -211,7 +211,7 @@ impl ShardClient {
         let may_wait =
             |call: &ToShard| matches!(call, ToShard::Call { operation, .. } if late_ends.includes(operation));
         let (ends, mut frames): (Vec<_>, Vec<_>) = calls.partition(may_wait);
-        frames.extend(state.enqueues.values().map(|(enqueue, ..)| ToShard::Enqueue(enqueue.as_ref().clone())));
+        frames.extend(state.enqueues.values().map(|(kept, ..)| kept.resend()));
         frames.extend(ends);
         frames.extend(state.held.values().cloned().map(ToShard::Open));
         for frame in frames {

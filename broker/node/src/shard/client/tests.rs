@@ -143,6 +143,27 @@ async fn a_new_leader_gets_a_disconnect_before_the_messages_and_a_broken_connect
     assert_eq!(resent, ["disconnect", "expiry", "returned", "claim", "message", "broken"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn time_without_a_leader_counts_towards_the_expiry_of_a_message_3_3_2_5() {
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0);
+    client.reset(Some(NodeEpoch::FIRST));
+    let message = crate::publish::message::of_broker(crate::publish::message::text("a"), "1".into());
+    for expiry in [Some(10), Some(2), None] {
+        drop(client.enqueue(NodeEpoch::FIRST, Publication { expiry, ..message.clone() }, Attempt::First, Fill::Window));
+    }
+    tokio::time::advance(Duration::from_millis(4500)).await;
+    let (to, mut link) = mpsc::unbounded_channel();
+    let leader = Arc::new(SlowLeader(to));
+    tokio::spawn(client.run(leader.clone(), leader));
+    let mut resent = Vec::new();
+    while let Ok(Some((frame, _))) = tokio::time::timeout(Duration::from_secs(1), link.recv()).await {
+        if let ToShard::Enqueue(enqueue) = frame {
+            resent.push(enqueue.publication.expiry);
+        }
+    }
+    assert_eq!(resent, [Some(6), Some(0), None]);
+}
+
 struct NoLeader;
 
 impl ShardDialer for NoLeader {
