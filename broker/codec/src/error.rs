@@ -39,8 +39,8 @@ pub enum DecodeError {
     /// A PUBLISH has topic alias 0.
     #[error("topic alias is zero [MQTT-3.3.2-8]")]
     TopicAliasZero,
-    /// A message has more user properties than the decoder accepts.
-    #[error("message has more than {max} user properties (4.13.2)")]
+    /// A packet or a will has more user properties than the decoder accepts.
+    #[error("packet has more than {max} user properties (4.13.2)")]
     TooManyUserProperties {
         /// The limit.
         max: usize,

@@ -124,15 +124,11 @@ pub(crate) enum Users<'a> {
 }
 
 impl Users<'_> {
-    fn push(&mut self, policy: UserPropertyPolicy, name: MqttStr, value: MqttStr) -> Result<(), DecodeError> {
+    fn push(&mut self, policy: UserPropertyPolicy, name: MqttStr, value: MqttStr) {
         match (self, policy) {
             (Self::Unread(_), UserPropertyPolicy::Forwarded { .. }) => {}
-            (Self::Forwarded(list), UserPropertyPolicy::Forwarded { max }) if list.len() >= max => {
-                return Err(DecodeError::TooManyUserProperties { max });
-            }
             (Self::Forwarded(list) | Self::Unread(list), _) => list.push((name, value)),
         }
-        Ok(())
     }
 }
 
@@ -146,11 +142,17 @@ pub(crate) fn each(
     if len == 0 {
         return Ok(());
     }
-    let mut list = from.part(len)?;
+    let (mut list, mut count) = (from.part(len)?, 0);
     while !list.is_empty() {
-        match Property::read(&mut list)? {
-            Property::User(name, value) => users.push(list.policy, name, value)?,
-            other => take(other)?,
+        match (Property::read(&mut list)?, list.policy) {
+            (Property::User(..), UserPropertyPolicy::Forwarded { max }) if count == max => {
+                return Err(DecodeError::TooManyUserProperties { max });
+            }
+            (Property::User(name, value), policy) => {
+                count += 1;
+                users.push(policy, name, value);
+            }
+            (other, _) => take(other)?,
         }
     }
     Ok(())

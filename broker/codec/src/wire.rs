@@ -23,7 +23,7 @@ pub(crate) struct Reader {
 pub(crate) enum UserPropertyPolicy {
     /// Keeps all.
     Keep,
-    /// Keeps those of PUBLISH and wills, which are forwarded, and refuses a message with more than `max` of them.
+    /// Keeps those of PUBLISH and wills, which are forwarded. Refuses any list of properties with more than `max` of them.
     Forwarded { max: usize },
 }
 

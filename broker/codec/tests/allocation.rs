@@ -88,7 +88,7 @@ fn user_properties_that_are_not_forwarded_cost_nothing() {
     connect.extend_from_slice(b"\x00\x01c");
     let packet = client_packet(0x10, &connect);
     let mut buffer = BytesMut::from(&packet[..]);
-    let mut decoder = Decoder::new(LIMIT).with_forwarded_user_properties(256);
+    let mut decoder = Decoder::new(LIMIT).with_forwarded_user_properties(40_000);
     let mut outcome = None;
     let info = measure(|| outcome = Some(decoder.decode(&mut buffer)));
     assert!(outcome.unwrap().unwrap().is_some());

@@ -103,9 +103,9 @@ impl Decoder {
         self
     }
 
-    /// Keeps only the user properties of PUBLISH and wills, which are forwarded, and refuses a message with more than
+    /// Keeps only the user properties of PUBLISH and wills, which are forwarded, and refuses any packet or will with more than
     /// `max` of them. The shortest user property has 5 bytes on the wire and takes 64 in memory, so without this bound
-    /// a packet can take 13 times its size.
+    /// a packet can take 13 times its size, and milliseconds to decode.
     #[must_use]
     pub fn with_forwarded_user_properties(mut self, max: usize) -> Self {
         self.users = UserPropertyPolicy::Forwarded { max };

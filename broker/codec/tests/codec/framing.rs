@@ -132,9 +132,12 @@ fn connect_above_its_own_limit_is_refused_when_its_version_is_known() {
 }
 
 #[test]
-fn only_forwarded_user_properties_are_kept_and_they_are_counted() {
+fn only_forwarded_user_properties_are_kept_and_all_are_counted() {
     let mut decoder = Decoder::new(10_000).with_forwarded_user_properties(2);
-    let packet = decoder.decode(&mut connect_with(ProtocolVersion::V5, 100)).unwrap().unwrap();
+    let too_many =
+        Decoder::new(10_000).with_forwarded_user_properties(2).decode(&mut connect_with(ProtocolVersion::V5, 3));
+    assert_eq!(too_many, Err(DecodeError::TooManyUserProperties { max: 2 }));
+    let packet = decoder.decode(&mut connect_with(ProtocolVersion::V5, 2)).unwrap().unwrap();
     let Packet::Connect(connect) = packet else { panic!("{packet:?}") };
     assert_eq!(connect.properties.user_properties, []);
     let publish = |count: usize| {

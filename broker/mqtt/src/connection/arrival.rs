@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::listener::certificate::ClientCertificate;
 
-/// One address may take the places divided by this. So may all sockets whose address is still unknown.
+/// One address may take the places divided by this.
 const SHARE: usize = 2;
 /// The places divided by this are kept for addresses that have fewer than [`FEW`].
 const KEPT: usize = 4;
@@ -163,13 +163,14 @@ struct Anonymous<'a> {
 }
 
 impl<'a> Anonymous<'a> {
-    /// Adds an entry, and removes the oldest if there are too many.
+    /// Adds an entry, and removes the oldest if there are more entries than free places. So they take at most half of the places that
+    /// sockets with an address leave, and a new socket finds one.
     fn enter(places: &'a Places, sender: oneshot::Sender<()>) -> Self {
         let mut taken = places.0.lock();
         taken.arrivals += 1;
         let number = taken.arrivals;
         taken.anonymous.insert(number, sender);
-        if taken.anonymous.len() > taken.all.div_ceil(SHARE) {
+        if taken.anonymous.len() > taken.free.max(1) {
             taken.anonymous.pop_first();
         }
         Self { places, number }

@@ -52,7 +52,7 @@ pub struct Limits {
     pub flapping: Option<Flapping>,
     /// Template of the Response Information, with `{username}` and `{clientId}`; `None` if clients get none.
     pub response_information: Option<String>,
-    /// Time from the accepted socket to the complete CONNECT, and from there to the end of an enhanced authentication.
+    /// Time for each step of a new connection: the handshakes of its transport together, its CONNECT, and an enhanced authentication.
     pub connect_timeout: Duration,
     /// Unsent bytes in the kernel of all clients together for which more than 64 KiB wait there.
     pub send_buffer_bytes_max: usize,

@@ -43,7 +43,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes that are read before CONNECT is complete or has room in the budget. Most CONNECTs are smaller, also with a token.
 pub(super) const FIRST_READ: usize = 4096;
-/// User properties of one message; each takes 64 bytes besides its text.
+/// User properties of one packet or will. Each takes time to check, and in a message 64 bytes besides its text.
 const USER_PROPERTIES_MAX: usize = 256;
 
 /// The reading half.

@@ -1,7 +1,7 @@
 //! Accepts client sockets and spawns a connection task for each.
 //!
 //! ```text
-//! socket -> place among those that wait -> PROXY header -> address -> TLS -> WebSocket -> connection::serve
+//! socket -> place among those that wait -> PROXY header, if any -> bans and rates -> TLS -> WebSocket -> connection::serve
 //! ```
 //!
 //! There is one [`Listener`] per configured port. Invariants: every socket is either served by one task of the node's
@@ -18,7 +18,7 @@ mod transport;
 mod web_socket;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,8 @@ use covey_contract::listen::listen;
 use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::task::yield_now;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
 pub use certificate::{Certificate, CertificateStatus};
@@ -35,7 +36,8 @@ pub use tickets::{Secret, Tickets};
 pub use transport::Transport;
 
 use self::send_buffer::BoundedSocket;
-use crate::connection::{Arrival, ClientCount, Context, Guard, Rejected};
+use self::transport::{Refused, admit_address};
+use crate::connection::{Arrival, ClientCount, Context, Guard};
 use crate::scheduler::Class;
 use crate::session::Sessions;
 
@@ -103,6 +105,7 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         let stopped = self.context.drain().stopped().clone();
         let (mut backoff, meters, mut releases) = (BACKOFF_MIN, self.context.meters(), interval(RELEASE));
         releases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut turn_ends = Instant::now();
         loop {
             let accepted = tokio::select! {
                 () = stopped.cancelled() => return,
@@ -115,7 +118,11 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
             match accepted {
                 Ok((stream, peer)) => {
                     backoff = BACKOFF_MIN;
-                    self.serve(stream, peer);
+                    let peer = peer.ip().to_canonical();
+                    if let Err(refused) = self.serve(stream, peer) {
+                        refused.report(peer, &self.context);
+                        turn_ends = share_thread(turn_ends).await;
+                    }
                 }
                 Err(error) if is_of_one_peer(&error) => debug!(%error, "socket closed before it was accepted"),
                 Err(error) => {
@@ -130,15 +137,15 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         }
     }
 
-    /// Spawns the task of a socket, or closes the socket if too many wait or few file descriptors are left.
-    fn serve(&self, socket: TcpStream, peer: SocketAddr) {
-        let peer = peer.ip().to_canonical();
+    /// Spawns the task of a socket.
+    ///
+    /// # Errors
+    /// Closes the socket if it gets no place, or if its address is banned or exceeds a rate.
+    fn serve(&self, socket: TcpStream, peer: IpAddr) -> Result<(), Refused> {
         // Proxies forward the clients of many addresses.
         let source = Some(peer).filter(|peer| !self.transport.is_proxy(*peer));
-        let Some(place) = self.context.places().take(source).filter(|_| !is_in_reserve(&socket)) else {
-            self.context.observer().rejected(Rejected::Overload);
-            return;
-        };
+        let place = self.context.places().take(source).filter(|_| !is_in_reserve(&socket)).ok_or(Refused::NoPlace)?;
+        source.map_or(Ok(()), |address| admit_address(address, &self.context))?;
         // It inherits the options of the listener, unless it has connected before they were set.
         if !socket.nodelay().is_ok_and(|is_tuned| is_tuned)
             && let Err(error) = tune(&SockRef::from(&socket))
@@ -149,7 +156,22 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         let arrival = Arrival { address: peer, certificate: None, place, clients: self.clients.clone() };
         let (transport, context) = (Arc::clone(&self.transport), Arc::clone(&self.context));
         self.context.drain().tasks().spawn(transport.serve(socket, arrival, context));
+        Ok(())
     }
+}
+
+/// Yields if the listener's turn has ended, and returns the end of its present turn.
+///
+/// A flood of refused sockets must not delay admitted clients, and must not fill the backlog of a busy node either. So a turn lasts as
+/// long as the other tasks have just taken: one refusal on an idle node, and half of the time on a busy one.
+async fn share_thread(turn_ends: Instant) -> Instant {
+    let began = Instant::now();
+    if began < turn_ends {
+        return turn_ends;
+    }
+    yield_now().await;
+    let now = Instant::now();
+    now + (now - began)
 }
 
 /// Returns whether the socket has one of the last eighth of the file descriptors. A new one has the lowest free number.

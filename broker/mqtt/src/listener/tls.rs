@@ -2,23 +2,31 @@
 //!
 //! rustls buffers up to 64 KiB of an unfinished handshake message, also after the handshake, and derives a key for each
 //! `KeyUpdate` of 27 bytes. It queues its answer with the next write, even if its buffer is full. The limits of a connection see none of
-//! that, since they count plaintext.
+//! that, since they count plaintext. So the stream fails after too many bytes without plaintext, and after too many records without it.
 
-use std::io::{self, IoSlice, Read as _};
+use std::io::{self, BufRead as _, IoSlice};
+use std::num::NonZeroU32;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use covey_contract::rate::{Bucket, Rate};
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
+/// Bytes of the header of a record. The last two are the length of the rest (RFC 8446, 5.1).
+const HEADER: usize = 5;
 /// Bytes of the largest record (RFC 5246, 6.2.3). No more are read between two pieces of plaintext.
-const MAX_RECORD: usize = 5 + (1 << 14) + 2048;
+const MAX_RECORD: usize = HEADER + (1 << 14) + 2048;
 /// Most bytes that are read for the handshake. That includes the first record of data, if it follows at once.
 const MAX_HANDSHAKE: usize = 2 * MAX_RECORD;
 /// Most bytes of one read. rustls keeps those behind a record.
 const READ_BYTES: usize = 4 << 10;
 /// Bytes after which other tasks get their turn.
 const TURN_BYTES: usize = 32 << 10;
+/// Rate of records without plaintext after the handshake. Libraries send a `KeyUpdate` after gigabytes or hours.
+const EMPTY_RECORDS: Rate = Rate { per_second: NonZeroU32::new(2).unwrap(), burst: Duration::from_secs(16) };
 
 /// The socket below TLS.
 #[derive(Debug)]
@@ -28,6 +36,37 @@ pub(super) struct Socket<IO> {
     allowed: usize,
     /// Bytes that were read since the task has last waited or yielded here.
     in_turn: usize,
+    records: Records,
+    /// Token bucket for records without plaintext; `None` during the handshake.
+    empty_records: Option<Bucket>,
+}
+
+/// Finds the ends of records in the bytes of a client.
+#[derive(Debug, Default)]
+struct Records {
+    /// Bytes of the present record that have arrived.
+    arrived: usize,
+    /// Its length behind the header, once that has arrived.
+    length: u16,
+    /// Complete records whose plaintext was not read. When rustls asks for more bytes, these had none.
+    unread: u32,
+}
+
+impl Records {
+    fn scan(&mut self, mut bytes: &[u8]) {
+        while let [first, rest @ ..] = bytes {
+            if self.arrived < HEADER {
+                self.length = self.length << 8 | u16::from(*first);
+                (self.arrived, bytes) = (self.arrived + 1, rest);
+            } else {
+                let count = bytes.len().min(HEADER + usize::from(self.length) - self.arrived);
+                (self.arrived, bytes) = (self.arrived + count, bytes.split_at(count).1);
+            }
+            if self.arrived == HEADER + usize::from(self.length) {
+                (self.arrived, self.unread) = (0, self.unread + 1);
+            }
+        }
+    }
 }
 
 /// A stream whose handshake is complete.
@@ -36,13 +75,26 @@ pub(super) struct Tls<IO>(TlsStream<Socket<IO>>);
 
 impl<IO> Socket<IO> {
     pub(super) fn new(io: IO) -> Self {
-        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0 }
+        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0, records: Records::default(), empty_records: None }
+    }
+
+    /// Counts the records that had no plaintext. Returns whether the client has kept to the limits of those and of their bytes.
+    fn is_within_limits(&mut self) -> bool {
+        let count = self.records.unread;
+        let takes = |bucket: &mut Bucket| bucket.try_take(count, Instant::now());
+        if self.allowed == 0 || (count > 0 && !self.empty_records.as_mut().is_none_or(takes)) {
+            return false;
+        }
+        self.records.unread = 0;
+        true
     }
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> Tls<IO> {
     pub(super) fn new(mut accepted: TlsStream<Socket<IO>>) -> Self {
-        accepted.get_mut().0.allowed = MAX_RECORD;
+        let socket = accepted.get_mut().0;
+        (socket.allowed, socket.records.unread) = (MAX_RECORD, 0);
+        socket.empty_records = Some(Bucket::full(EMPTY_RECORDS, Instant::now()));
         Self(accepted)
     }
 
@@ -54,14 +106,15 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Tls<IO> {
 
 impl<IO: AsyncRead + Unpin> AsyncRead for Socket<IO> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.allowed == 0 {
-            let reason = "the client sent too many bytes of tls without data";
+        if !self.is_within_limits() {
+            let reason = "the client sent too many bytes or records of tls without data";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)));
         }
         let in_turn = std::mem::take(&mut self.in_turn);
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(READ_BYTES)));
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut part))?;
         let read = part.filled().len();
+        self.records.scan(part.filled());
         buf.advance(read);
         self.allowed = self.allowed.saturating_sub(read);
         self.in_turn = in_turn + read;
@@ -83,8 +136,17 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tls<IO> {
         }
         let (socket, session) = self.0.get_mut();
         socket.allowed = MAX_RECORD;
-        let read = session.reader().read(buf.initialize_unfilled())?;
-        buf.advance(read);
+        let mut reader = session.reader();
+        // Each chunk is the plaintext of one record. The next call reports an error or the end of the stream.
+        while buf.remaining() > 0
+            && let Ok(chunk @ [_, ..]) = reader.fill_buf()
+        {
+            let (read, rest) = chunk.split_at(chunk.len().min(buf.remaining()));
+            buf.put_slice(read);
+            socket.records.unread = socket.records.unread.saturating_sub(rest.is_empty().into());
+            let count = read.len();
+            reader.consume(count);
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -167,7 +229,7 @@ mod tests {
         while pin!(unconstrained(server.write(&bytes))).now_or_never().is_some() {}
         let waiting = |server: &mut Tls<_>| server.0.get_mut().1.process_new_packets().unwrap().tls_bytes_to_write();
         let before = waiting(&mut server);
-        for _ in 0..100 {
+        for _ in 0..30 {
             client.get_mut().1.refresh_traffic_keys().unwrap();
             client.write_u8(1).await.unwrap();
             client.flush().await.unwrap();
@@ -180,6 +242,49 @@ mod tests {
         let writing = async { server.write_u8(7).await.and(server.shutdown().await) };
         tokio::try_join!(writing, client.read_to_end(&mut all)).unwrap();
         assert_eq!(all.last(), Some(&7));
+    }
+
+    /// Sends `count` key updates, each with a byte of data behind it, and reads those bytes.
+    async fn update_keys(
+        client: &mut client::TlsStream<DuplexStream>,
+        server: &mut Tls<DuplexStream>,
+        count: usize,
+    ) -> io::Result<()> {
+        for _ in 0..count {
+            client.get_mut().1.refresh_traffic_keys().unwrap();
+            client.write_u8(1).await?;
+            client.flush().await?;
+            server.read_u8().await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_updates_between_bytes_of_data_fail_the_stream_above_their_rate() {
+        let (mut client, mut server) = connected().await;
+        for _ in 0..3 {
+            update_keys(&mut client, &mut server, 30).await.unwrap();
+            tokio::time::sleep(EMPTY_RECORDS.burst).await;
+        }
+        let error = update_keys(&mut client, &mut server, 40).await.unwrap_err();
+        assert!(error.to_string().contains("without data"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn records_with_data_never_count_however_they_are_cut_and_read() {
+        let (mut client, mut server) = connected().await;
+        for (record, read) in [(1, 1), (1, 5000), (3, 2), (300, 7), (5000, 5000), (20_000, 999)] {
+            for _ in 0..40 {
+                client.write_all(&vec![7; record]).await.unwrap();
+                client.flush().await.unwrap();
+            }
+            for part in vec![0; 40 * record].chunks_mut(read) {
+                server.read_exact(part).await.unwrap();
+                assert!(part.iter().all(|byte| *byte == 7));
+            }
+        }
+        update_keys(&mut client, &mut server, 32).await.unwrap();
+        assert!(server.read_u8().now_or_never().is_none(), "the bucket had all its tokens");
     }
 
     #[tokio::test]

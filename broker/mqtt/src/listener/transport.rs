@@ -43,13 +43,15 @@ type Stream<IO> = Either<Channel<IO>, Box<WebSocket<Channel<IO>>>>;
 
 /// Why a socket did not become a stream of packets.
 #[derive(Debug, thiserror::Error)]
-enum Refused {
+pub(super) enum Refused {
     #[error("no valid proxy header: {0}")]
     Proxy(io::Error),
     #[error("{0}")]
     Banned(String),
     #[error("{0}")]
     TooFast(&'static str),
+    #[error("too many sockets wait for their admission, or few file descriptors are left")]
+    NoPlace,
     #[error("too many clients of the address wait for their admission")]
     Crowded,
     #[error("too many sockets wait for their proxy header, and this one is the oldest")]
@@ -67,6 +69,19 @@ enum Refused {
 }
 
 impl Refused {
+    /// Counts and logs the refusal of a socket from this address.
+    pub(super) fn report<N: Sessions, G: Guard>(&self, peer: IpAddr, context: &Context<N, G>) {
+        let reason = self.reason();
+        context.observer().rejected(reason);
+        if matches!(reason, Rejected::Lost | Rejected::Banned | Rejected::ConnectionRate | Rejected::Overload) {
+            // Load balancers open connections to see whether the port is open, and an address that is kept out must not fill
+            // the log.
+            debug!(%peer, detail = %self, "connection refused");
+        } else {
+            context.refusals().write(Some(peer), reason, self);
+        }
+    }
+
     fn reason(&self) -> Rejected {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         let is_lost = |error: &io::Error| matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof);
@@ -79,11 +94,22 @@ impl Refused {
             Self::Proxy(_) | Self::WebSocket(_) => Rejected::BadProtocol,
             Self::Banned(_) => Rejected::Banned,
             Self::TooFast(_) => Rejected::ConnectionRate,
-            Self::Crowded | Self::Displaced => Rejected::Overload,
+            Self::NoPlace | Self::Crowded | Self::Displaced => Rejected::Overload,
             Self::Late => Rejected::Timeout,
             Self::NoCertificate | Self::Stopping => Rejected::Unavailable,
         }
     }
+}
+
+/// Counts a new socket in the rates of connections.
+///
+/// # Errors
+/// Fails if the address is banned, or if it or the listener exceeds its rate.
+pub(super) fn admit_address<N: Sessions, G: Guard>(address: IpAddr, context: &Context<N, G>) -> Result<(), Refused> {
+    if let Some(ban) = context.guard().ban_of_address(address) {
+        return Err(Refused::Banned(ban));
+    }
+    context.meters().admit_socket(address).map_err(Refused::TooFast)
 }
 
 impl Transport {
@@ -129,15 +155,7 @@ impl Transport {
                 return None;
             }
         };
-        let (reason, peer) = (refused.reason(), arrival.address);
-        context.observer().rejected(reason);
-        if matches!(reason, Rejected::Lost | Rejected::Banned | Rejected::ConnectionRate | Rejected::Overload) {
-            // Load balancers open connections to see whether the port is open, and an address that is kept out must not fill
-            // the log.
-            debug!(%peer, detail = %refused, "connection refused");
-        } else {
-            context.refusals().write(Some(peer), reason, &refused);
-        }
+        refused.report(arrival.address, &context);
         None
     }
 
@@ -149,25 +167,20 @@ impl Transport {
         arrival: &mut Arrival,
         context: &Context<N, G>,
     ) -> Result<Stream<IO>, Refused> {
-        let is_forwarded = self.is_proxy(arrival.address);
-        let address = if is_forwarded {
-            tokio::select! {
+        // The listener has checked the address of any other socket.
+        if self.is_proxy(arrival.address) {
+            let named = tokio::select! {
                 biased;
                 header = proxy::read(&mut socket) => header.map_err(Refused::Proxy)?,
                 () = arrival.place.displaced() => return Err(Refused::Displaced),
-            }
-        } else {
-            Some(arrival.address)
-        };
-        // A proxy that speaks for itself looks whether the port is open.
-        if let Some(address) = address {
-            arrival.address = address;
-            if let Some(ban) = context.guard().ban_of_address(address) {
-                return Err(Refused::Banned(ban));
-            }
-            context.meters().admit_socket(address).map_err(Refused::TooFast)?;
-            if is_forwarded && !arrival.place.assign(address) {
-                return Err(Refused::Crowded);
+            };
+            // A proxy that speaks for itself looks whether the port is open.
+            if let Some(address) = named {
+                arrival.address = address;
+                admit_address(address, context)?;
+                if !arrival.place.assign(address) {
+                    return Err(Refused::Crowded);
+                }
             }
         }
         let channel = match &self.certificate {

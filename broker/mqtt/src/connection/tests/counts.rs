@@ -22,19 +22,27 @@ pub(super) enum Count {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Counts(Mutex<Vec<Count>>);
+pub(super) struct Counts {
+    events: Mutex<Vec<Count>>,
+    bytes_received: Mutex<usize>,
+}
 
 impl Counts {
     pub(super) fn all(&self) -> Vec<Count> {
-        self.0.lock().clone()
+        self.events.lock().clone()
     }
 
     pub(super) fn has(&self, count: Count) -> bool {
-        self.0.lock().contains(&count)
+        self.events.lock().contains(&count)
+    }
+
+    /// Returns the bytes of MQTT that connections have read.
+    pub(super) fn bytes_read(&self) -> usize {
+        *self.bytes_received.lock()
     }
 
     fn add(&self, count: Count) {
-        self.0.lock().push(count);
+        self.events.lock().push(count);
     }
 }
 
@@ -57,7 +65,9 @@ impl Observer for Counts {
 
     fn delivered(&self, _qos: QoS) {}
 
-    fn bytes_received(&self, _bytes: usize) {}
+    fn bytes_received(&self, bytes: usize) {
+        *self.bytes_received.lock() += bytes;
+    }
 
     fn bytes_sent(&self, _bytes: usize) {}
 

@@ -420,11 +420,13 @@ async fn a_connect_that_gets_no_room_in_time_is_counted_as_overload() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn user_properties_that_are_forwarded_are_bounded_and_others_are_skipped() {
+async fn the_user_properties_of_every_packet_and_will_are_bounded() {
     let properties = |count: usize| vec![(text(""), text("")); count];
     let bench = Bench::new();
     let mut hello = connect(V5);
-    hello.properties.user_properties = properties(300);
+    hello.properties.user_properties = properties(257);
+    assert_eq!(bench.try_connect(hello.clone()).await.1.reason, ReasonCode::QuotaExceeded);
+    hello.properties.user_properties.pop();
     let mut client = bench.connect_with(hello).await;
     let with = |count| {
         let properties = PublishProperties { user_properties: properties(count), ..PublishProperties::default() };

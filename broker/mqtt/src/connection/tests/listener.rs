@@ -38,6 +38,15 @@ fn behind_a_proxy(bench: &Bench) -> std::net::SocketAddr {
     address
 }
 
+async fn until(what: &str, is_true: impl Fn() -> bool) {
+    let waiting = async {
+        while !is_true() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(Duration::from_secs(5), waiting).await.expect(what);
+}
+
 /// Connects through a proxy that names `client`.
 async fn forwarded(listener: std::net::SocketAddr, client: &str) -> TcpStream {
     let mut socket = TcpStream::connect(listener).await.unwrap();
@@ -83,12 +92,7 @@ async fn a_client_behind_a_proxy_has_its_own_address() {
     // Without the header the address would be that of the proxy.
     let mut client = Client::new(TcpStream::connect(address).await.unwrap(), ProtocolVersion::V5);
     client.send(Packet::Connect(Box::new(connect(ProtocolVersion::V5)))).await;
-    let refused = async {
-        while !bench.counts.has(Count::Rejected(Rejected::BadProtocol)) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(Duration::from_secs(5), refused).await.expect("the client is refused at once");
+    until("the client is refused at once", || bench.counts.has(Count::Rejected(Rejected::BadProtocol))).await;
 }
 
 #[tokio::test]
@@ -124,6 +128,44 @@ async fn sockets_without_a_proxy_header_make_room_for_later_ones() {
     let mut client = Client::new(forwarded(address, "192.0.2.7").await, ProtocolVersion::V5);
     client.send(Packet::Connect(Box::new(connect(ProtocolVersion::V5)))).await;
     assert_eq!(client.connack().await.reason, ReasonCode::Success);
+}
+
+#[tokio::test]
+async fn one_address_cannot_take_all_places_with_sockets_that_have_a_header_and_sockets_that_have_none() {
+    let bench = Bench::with(Limits { waiting_max: 4, ..limits() });
+    let address = behind_a_proxy(&bench);
+    let mut named = Vec::new();
+    for _ in 0..2 {
+        named.push(forwarded(address, "192.0.2.1").await);
+        // The first byte of a CONNECT shows that the header was read.
+        named.last_mut().unwrap().write_u8(0x10).await.unwrap();
+        until("the header is read", || bench.counts.bytes_read() == named.len()).await;
+    }
+    let mut silent = [TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap()];
+    let [first, second] = silent.each_mut().map(|socket| Box::pin(socket.read_u8()));
+    let closed = timeout(Duration::from_secs(5), futures::future::select(first, second)).await;
+    assert!(closed.is_ok(), "no place is left for a new socket");
+    let mut client = Client::new(forwarded(address, "192.0.2.7").await, ProtocolVersion::V5);
+    client.send(Packet::Connect(Box::new(connect(ProtocolVersion::V5)))).await;
+    assert_eq!(client.connack().await.reason, ReasonCode::Success);
+}
+
+#[tokio::test]
+async fn other_tasks_run_between_the_refusals_of_a_flood_of_sockets() {
+    let bench = Bench::new();
+    bench.rules.ban("127.0.0.1");
+    let listener = bind(&bench, Transport::default());
+    let _flood: Vec<_> =
+        (0..200).map(|_| std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap()).collect();
+    // The listener matches the time that other tasks take. With a paused clock they take none.
+    tokio::time::pause();
+    tokio::spawn(listener.run());
+    let mut refused = 0;
+    while refused < 200 {
+        tokio::task::yield_now().await;
+        let before = std::mem::replace(&mut refused, bench.counts.all().len());
+        assert!(refused - before <= 2, "{} sockets were refused in one round of the runtime", refused - before);
+    }
 }
 
 #[tokio::test]

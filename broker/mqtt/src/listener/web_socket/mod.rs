@@ -30,6 +30,9 @@ const HEADER_MAX: usize = 14;
 /// Most frames without data in [`EMPTY_PERIOD`]. The limits of a connection do not see them, and each can cost system calls.
 const EMPTY_MAX: u16 = 1000;
 const EMPTY_PERIOD: Duration = Duration::from_secs(10);
+/// A ping counts as a further such frame for each this many bytes. Its pong repeats them, and stays in the kernel for minutes if a
+/// stranger closes without reading.
+const PING_BYTES: u64 = 4;
 /// The subprotocol ([MQTT-6.0.0-3]), and that of MQTT 3.1, which libraries still ask for.
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 
@@ -257,17 +260,18 @@ impl Incoming {
         }
         self.left = length;
         if self.control.is_some() {
-            return self.count_empty();
+            let further = if first & !FINAL == PING { length / PING_BYTES } else { 0 };
+            return self.count_empty(1 + further);
         }
         let had_data = std::mem::replace(&mut self.had_data, length > 0);
         // Some libraries end each message with an empty fragment.
-        if length > 0 || had_data { Ok(()) } else { self.count_empty() }
+        if length > 0 || had_data { Ok(()) } else { self.count_empty(1) }
     }
 
-    fn count_empty(&mut self) -> Result<(), Bad> {
+    fn count_empty(&mut self, frames: u64) -> Result<(), Bad> {
         self.empty.take_if(|(since, _)| since.elapsed() >= EMPTY_PERIOD);
         let (_, count) = self.empty.get_or_insert_with(|| (Instant::now(), 0));
-        *count += 1;
+        *count = count.saturating_add(frames.try_into().unwrap_or(u16::MAX));
         if *count > EMPTY_MAX { Err(Bad::Flood) } else { Ok(()) }
     }
 

@@ -98,6 +98,19 @@ async fn pings_of_a_client_that_reads_nothing_fill_no_memory() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_gets_only_a_few_kilobytes_of_pongs_at_once() {
+    let (mut client, mut server) = connected(1 << 20).await;
+    for pongs in 0.. {
+        assert!(pongs * CONTROL_MAX < 4096, "the client is still connected");
+        client.send(Message::Ping(payload(CONTROL_MAX).into())).await.unwrap();
+        if let Ok(read) = timeout(Duration::from_millis(1), server.read_u8()).await {
+            assert_eq!(read.unwrap_err().to_string(), Bad::Flood.to_string());
+            return assert!(pongs > 20);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pong_does_not_stay_in_the_buffer_of_the_stream() {
     let (mut near, far) = duplex(1024);
     near.write_all(&[FINAL | PING, MASKED, 0, 0, 0, 0]).await.unwrap();
