@@ -197,6 +197,10 @@ pub struct Mqtt {
     pub topic_alias_maximum: u16,
     /// Bytes of retained messages in the cluster; default 256Mi, at most half of resources.limits.memory. Every node holds all in memory. Further ones are refused with 0x97.
     pub max_retained_bytes: Quantity,
+    /// Retained messages per second that one broker reads for the subscriptions of one user, 1 to 1000000. Each filter of a SUBSCRIBE counts as at least one, and each KiB as one more. Anonymous clients are one user. Further retained messages arrive later. Default: any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1_000_000))]
+    pub retained_rate_per_user: Option<u32>,
     /// Longest keep alive of MQTT 5 clients, 10s to 18h; the broker tells it to those that want a longer one or none. Default: clients decide.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_keep_alive: Option<Time>,
@@ -220,6 +224,7 @@ impl Default for Mqtt {
             receive_maximum: broker.receive_maximum,
             topic_alias_maximum: broker.topic_alias_maximum,
             max_retained_bytes: Quantity::new("256Mi"),
+            retained_rate_per_user: None,
             max_keep_alive: None,
             rates: Rates::default(),
             flapping: None,

@@ -63,6 +63,11 @@ impl Bucket {
         (self.full_at + self.time_for(1)).saturating_duration_since(now + self.rate.burst)
     }
 
+    /// Returns whether more was taken from the bucket than it held.
+    pub fn is_overdrawn(&self, now: Instant) -> bool {
+        self.full_at > now + self.rate.burst
+    }
+
     /// Returns whether the bucket holds its whole burst again.
     pub fn is_full(&self, now: Instant) -> bool {
         self.full_at <= now

@@ -12,6 +12,7 @@ use covey_contract::config::Config;
 use covey_core::shard::Effect;
 use covey_log::segment::Log;
 use covey_mqtt::budget::Budget;
+use covey_mqtt::connection::UserRates;
 use covey_mqtt::scheduler::Class;
 use covey_peer::Pool;
 use covey_raft::{Channels, Fatal, RaftGroups, StartError, StateMachine, Tuning};
@@ -134,7 +135,9 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         .await?;
         let tasks = Tasks::new(supervisor, shutdown);
         let (grantor, requests) = mpsc::channel(1024);
-        let (retained, writes) = RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone());
+        let rates = UserRates::new(config.mqtt.retained_rate_per_user);
+        let (retained, writes) =
+            RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone(), rates);
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor, observer.clone());
         let node =
             Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build(pool.clone());

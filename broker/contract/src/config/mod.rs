@@ -7,6 +7,7 @@ mod listener;
 mod rates;
 mod sql_query;
 
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -144,6 +145,8 @@ pub struct Mqtt {
     pub topic_alias_maximum: u16,
     /// Bytes of retained messages in the cluster.
     pub max_retained_bytes: u64,
+    /// Retained messages per second that a node reads for the subscriptions of one user; `None` is no limit.
+    pub retained_rate_per_user: Option<NonZeroU32>,
     /// Bytes that the connections of a node may hold together before it slows them down and closes those that are behind.
     pub max_buffered_bytes: u64,
     /// Longest keep alive of MQTT 5 clients in seconds; 0 accepts any, and none.
@@ -166,6 +169,7 @@ impl Default for Mqtt {
             receive_maximum: 64,
             topic_alias_maximum: 32,
             max_retained_bytes: 256 << 20,
+            retained_rate_per_user: None,
             max_buffered_bytes: 128 << 20,
             max_keep_alive: 0,
             grants_in_part: false,

@@ -3,6 +3,7 @@
 //! [`accept`] is called once per socket, by the connection task. Invariant: CONNECT is handled only when it is
 //! complete, and packets after it, except AUTH, only when a successful CONNACK was queued ([MQTT-3.1.4-6]).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -188,7 +189,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     mut handshake: Handshake<'_, IO>,
     context: &Arc<Context<N, G>>,
 ) -> Result<Admitted<N, G>, Refusal> {
-    let (version, limits) = (connect.protocol_version, &context.limits);
+    let (version, limits, peer) = (connect.protocol_version, &context.limits, handshake.arrival.address);
     let refused = |code, detail: &'static str| Refusal::answered(code, version, detail);
     if !context.sessions.is_serving() {
         return Err(refused(ReasonCode::ServerUnavailable, "node does not serve clients now"));
@@ -219,10 +220,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         access_revision: principal.is_in_document().then_some(admitted_under),
     };
     let connected = context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
-    // Any client can connect under the id of an anonymous client, and could have it banned.
-    if let Some(flapping) = context.flapping.as_ref().filter(|_| !assigned && !principal.name().is_empty()) {
-        flapping.count(principal.name(), &client_id);
-    }
+    count_connection(context, principal.name(), (!assigned).then_some(&client_id), peer, connected.filters.len());
     let present = connected.session_present && !connect.clean_start;
     let (mut connack, keep_alive) = connack(connect, assigned.then_some(&client_id), present, expiry, limits);
     connack.properties.authentication_data = last_data;
@@ -239,7 +237,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         seat,
         will,
         client_id,
-        peer: handshake.arrival.address,
+        peer,
         login: Login::of(connect, handshake.arrival),
         version,
         principal,
@@ -249,6 +247,15 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         accepts,
     };
     Ok(Admitted { parts, connack })
+}
+
+/// Counts a client whose session is open: towards flapping if it has `chosen` its id, and with the filters of a resumed session in the rates.
+fn count_connection<N, G>(context: &Context<N, G>, user: &str, chosen: Option<&MqttStr>, peer: IpAddr, filters: usize) {
+    // Any client can connect under the id of an anonymous client, and could have it banned.
+    if let Some((flapping, client_id)) = context.flapping.as_ref().zip(chosen).filter(|_| !user.is_empty()) {
+        flapping.count(user, client_id);
+    }
+    context.meters.count_resumed(user, peer, filters);
 }
 
 /// Returns the user with the present rights, if the rules have changed during its login. Its will is stored with the present

@@ -11,6 +11,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use covey_contract::config::Rates;
+use covey_contract::log_limited;
 use covey_contract::rate::{Rate, network};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -20,6 +21,9 @@ use super::shared_rate::{Cost, SharedRate, Unit};
 
 /// Most buckets of a meter that no connection holds. Further ones are forgotten, and begin full.
 const UNUSED_MAX: usize = 10_000;
+/// A resumed session counts as a further connection for each this many filters. The shard sends them all, and the connection checks
+/// each against the rules.
+const FILTERS_PER_CONNECTION: usize = 100;
 
 /// One rate, with a bucket for each key.
 #[derive(Debug)]
@@ -71,6 +75,57 @@ impl Meter {
     fn admits(&self, key: impl Hash) -> bool {
         let now = Instant::now();
         self.bucket(key, now).try_take(Cost::one(0), now)
+    }
+
+    /// Takes `count` from the bucket of the key, even if it holds less. It takes at most a full bucket, so that one large session cannot
+    /// keep its user out for minutes. Returns whether the bucket is overdrawn.
+    fn charge(&self, key: impl Hash, count: usize) -> bool {
+        let (now, full) = (Instant::now(), u64::from(self.rate.per_second.get()) * self.rate.burst.as_secs());
+        let (packets, bucket) = (count.min(usize::try_from(full).unwrap_or(usize::MAX)), self.bucket(key, now));
+        bucket.charge(Cost { packets, bytes: 0 }, now);
+        bucket.is_overdrawn(now)
+    }
+}
+
+/// A rate for each user, for work whose cost is known only when it is done. Anonymous clients are one user.
+#[derive(Debug)]
+pub struct UserRates(Arc<Meter>);
+
+impl UserRates {
+    /// Returns `None` if the rate is not set.
+    pub fn new(per_second: Option<NonZeroU32>) -> Option<Self> {
+        Meter::new(per_second, Unit::Packets).map(Self)
+    }
+
+    /// Returns the token bucket of a user.
+    pub fn of(&self, user: &str) -> UserRate {
+        UserRate(self.0.bucket(user, Instant::now()))
+    }
+
+    /// Frees the buckets that are full and not in use.
+    pub fn release(&self) {
+        self.0.table.lock().release(Instant::now());
+    }
+}
+
+/// The token bucket of one user in [`UserRates`].
+#[derive(Debug)]
+pub struct UserRate(Arc<SharedRate>);
+
+impl UserRate {
+    /// Takes one token when the bucket has one. Earlier callers go first. Cancel safe.
+    pub async fn take_one(&self) {
+        self.0.take(Cost::one(0)).await;
+    }
+
+    /// Takes tokens for work that is done, even if the bucket has fewer.
+    pub fn charge(&self, tokens: usize) {
+        self.0.charge(Cost { packets: tokens, bytes: 0 }, Instant::now());
+    }
+
+    /// Returns whether the user owes tokens.
+    pub fn is_overdrawn(&self) -> bool {
+        self.0.is_overdrawn(Instant::now())
     }
 }
 
@@ -153,6 +208,19 @@ impl Meters {
     /// Counts a login of a user, unless it exceeds the rate. Anonymous clients are not one user: a stranger could lock them all out.
     pub(super) fn admits_user(&self, name: &str) -> bool {
         name.is_empty() || self.user.admits(name)
+    }
+
+    /// Counts a session that was resumed with this many filters in the rates of connections of its user and its address.
+    pub(super) fn count_resumed(&self, user: &str, address: IpAddr, filters: usize) {
+        let count = filters / FILTERS_PER_CONNECTION;
+        if count == 0 {
+            return;
+        }
+        let of_user = self.user.connections.as_ref().is_some_and(|meter| !user.is_empty() && meter.charge(user, count));
+        let of_address = self.address.connections.as_ref().is_some_and(|meter| meter.charge(network(address), count));
+        if of_user || of_address {
+            log_limited!(INFO, filters, "resuming the session has used up connectionsPerUser or connectionsPerAddress");
+        }
     }
 
     /// Returns the buckets that the publishes of a client draw on, the narrowest first.

@@ -71,6 +71,7 @@ pub use close::{Closed, Rejected};
 pub use drain::Drain;
 pub use guard::{AuthRequest, AuthStep, Denial, Denied, Guard, Observer, Principal};
 pub use limits::Limits;
+pub use meter::{UserRate, UserRates};
 
 use self::arrival::CountedClient;
 use self::close::Ending;

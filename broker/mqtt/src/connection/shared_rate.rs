@@ -1,7 +1,7 @@
 //! A bucket that many connections draw on, with a queue of the publishes that wait for it.
 //!
 //! Invariant: a publish is taken only while the bucket is not empty, so the bucket never owes more than one packet. A publish that
-//! stops waiting has taken nothing.
+//! stops waiting has taken nothing. Work whose cost is known only afterwards is paid with [`SharedRate::charge`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +68,16 @@ impl SharedRate {
 
     pub(super) fn is_full(&self, now: Instant) -> bool {
         self.bucket.lock().is_full(now)
+    }
+
+    /// Returns whether more was taken from the bucket than it held.
+    pub(super) fn is_overdrawn(&self, now: Instant) -> bool {
+        self.bucket.lock().is_overdrawn(now)
+    }
+
+    /// Takes the cost at once, even if the bucket holds less.
+    pub(super) fn charge(&self, cost: Cost, now: Instant) {
+        self.bucket.lock().take(cost.count(self.unit), now);
     }
 
     /// Takes a packet. Returns `false`, and takes nothing, if the bucket is empty, or if others wait for what it holds.

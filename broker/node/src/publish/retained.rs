@@ -5,10 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use covey_contract::log_limited;
+use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::retained::{Entry, FencingToken, Message, Outcome, Refusal, RetainedState, Write};
 use covey_core::shard::Publication;
-use covey_core::topic::{Filter, Position};
+use covey_core::topic::{Filter, Name, Position};
 use covey_mqtt::budget::{Budget, Charge};
+use covey_mqtt::connection::{UserRate, UserRates};
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, NodeEpoch, NodeId, OwnerEpoch};
 use futures::future::OptionFuture;
@@ -37,6 +40,11 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Milliseconds without an entry from which such a look commits the time, if a message can expire.
 const TIME_STEP: u64 = 10_000;
 
+/// Bytes of retained messages that count as a further message in `mqtt.retainedRatePerUser`.
+const BYTES_PER_MESSAGE: usize = 1024;
+/// Least number of messages as which a slice counts if it is not the last one. It may have looked at 256 topics and found nothing.
+const SLICE_COST: usize = 64;
+
 /// Resolves to the log index and the outcome of a write.
 type Stored = oneshot::Receiver<(u64, Outcome)>;
 
@@ -47,14 +55,18 @@ type Stored = oneshot::Receiver<(u64, Outcome)>;
 pub(crate) struct Reading {
     /// Filter of the subscription.
     filter: Filter,
+    /// User of the session.
+    user: Arc<str>,
     /// Client whose own messages are left out, for No Local ([MQTT-3.8.3-3]); `None` without that option.
     not_from: Option<Arc<str>>,
     /// Shared with the other readings of a shard's leader; `None` for a transient session, which has one slice at a time.
-    pace: Option<(Arc<Pace>, UserSlot)>,
+    pace: Option<Arc<Pace>>,
     /// Log index as of which messages are read; `None` before the first slice.
     as_of: Option<u64>,
     /// Where the next slice begins; `None` before the first.
     after: Option<Position>,
+    /// True once the log has said that the reading waits for the rate of its user.
+    is_logged: bool,
 }
 
 /// Lets readings take slices no faster than their receiver gets rid of them.
@@ -89,8 +101,8 @@ impl Pace {
 
 impl Reading {
     /// Returns the reading for a subscription. `not_from` is its client id if it has No Local.
-    pub(crate) fn new(filter: Filter, not_from: Option<Arc<str>>, pace: Option<(Arc<Pace>, UserSlot)>) -> Self {
-        Self { filter, not_from, pace, as_of: None, after: None }
+    pub(crate) fn new(filter: Filter, user: Arc<str>, not_from: Option<Arc<str>>, pace: Option<Arc<Pace>>) -> Self {
+        Self { filter, user, not_from, pace, as_of: None, after: None, is_logged: false }
     }
 
     /// Returns the reading that goes on behind the message with this topic.
@@ -101,6 +113,20 @@ impl Reading {
     /// Returns a new reading for the same subscription.
     pub(crate) fn again(self) -> Self {
         Self { as_of: None, after: None, ..self }
+    }
+
+    /// Takes one token from the rate of the user. Logs the first time that the user has none left.
+    async fn wait_for(&mut self, rate: &UserRate) {
+        if rate.is_overdrawn() && !std::mem::replace(&mut self.is_logged, true) {
+            let (user, filter) = (cut(&self.user, NAME_BYTES), cut(&self.filter, NAME_BYTES));
+            log_limited!(
+                INFO,
+                user,
+                filter,
+                "retained messages are delayed, the user exceeds mqtt.retainedRatePerUser"
+            );
+        }
+        rate.take_one().await;
     }
 }
 
@@ -132,6 +158,8 @@ pub(crate) struct RetainedMessages {
     /// Locked by the reading of a leader that searches, so that many of them take no more time from other tasks than one. Those of
     /// transient sessions take turns in the scheduler, where they must not hold a lock.
     turn: tokio::sync::Mutex<()>,
+    /// `mqtt.retainedRatePerUser`; `None` if it is not set.
+    rates: Option<UserRates>,
     /// Queue of [`run`](Self::run). A will waits for its write, and a session has 64 small ones in it at most.
     jobs: mpsc::UnboundedSender<Job>,
     /// Counts the writes without an outcome.
@@ -147,11 +175,13 @@ impl RetainedMessages {
         raft: RaftGroups,
         replica: Arc<RetainedReplica>,
         format_level: FormatLevel,
+        rates: Option<UserRates>,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<Job>) {
         let (jobs, receiver) = mpsc::unbounded_channel();
         let ((numbers, rounds, turn), window) = (Default::default(), window::window());
         let user_windows = ByUser::new(|| Budget::new(window.limit() / 2));
-        let messages = Self { node, raft, replica, format_level, numbers, rounds, turn, jobs, window, user_windows };
+        let messages =
+            Self { node, raft, replica, format_level, numbers, rounds, turn, rates, jobs, window, user_windows };
         (Arc::new(messages), receiver)
     }
 
@@ -222,17 +252,28 @@ impl RetainedMessages {
     }
 
     /// Returns the next slice, and the reading of the rest; `None` if that was all. The first slice is as of a point after
-    /// the call (linearizable read).
+    /// the call (linearizable read). Waits while the user exceeds its rate (docs/adr/0079-rate-of-retained-messages.md).
     pub(crate) async fn read(&self, mut reading: Reading) -> (Vec<Publication>, Option<Reading>) {
         let as_of = match reading.as_of {
             Some(index) => index,
             None => self.read_index().await,
         };
+        let (user, rate) = (UserSlot::of(&reading.user), self.rates.as_ref().map(|rates| rates.of(&reading.user)));
         let (found, after) = loop {
-            let admitted = OptionFuture::from(reading.pace.as_ref().map(|(pace, user)| pace.admit(*user))).await;
+            // Before the locks, which other users need.
+            OptionFuture::from(rate.as_ref().map(|rate| reading.wait_for(rate))).await;
+            let admitted = OptionFuture::from(reading.pace.as_ref().map(|pace| pace.admit(user))).await;
             let turn = OptionFuture::from(admitted.is_some().then(|| self.turn.lock())).await;
+            // Thousands of readings can each get a token before the first of them has paid for its slice.
+            if rate.as_ref().is_some_and(UserRate::is_overdrawn) {
+                continue;
+            }
             let now = self.replica.time();
             let slice = self.replica.state.read().slice(&reading.filter, reading.after.as_ref(), as_of, now);
+            if let Some(rate) = &rate {
+                // It has taken one token already.
+                rate.charge(cost(&slice.0, slice.1.is_none()).saturating_sub(1));
+            }
             if !slice.0.is_empty() || slice.1.is_none() {
                 break slice;
             }
@@ -296,6 +337,7 @@ impl RetainedMessages {
                         waiting.push(job);
                     }
                     _ = tick.tick() => {
+                        self.rates.iter().for_each(UserRates::release);
                         self.commit_time(&jobs).await;
                         continue;
                     }
@@ -391,6 +433,12 @@ impl RetainedMessages {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
+
+/// Returns the number of messages as which a slice counts in the rate of its user.
+fn cost(found: &[(Name, Message)], is_last: bool) -> usize {
+    let bytes: usize = found.iter().map(|(name, message)| name.as_bytes().len() + message.body.len()).sum();
+    (found.len() + bytes / BYTES_PER_MESSAGE).max(if is_last { 0 } else { SLICE_COST })
 }
 
 /// Returns the key of a [`FencingToken`]. The hash is cryptographic, since a client that found a collision could block the writes of another.

@@ -164,7 +164,7 @@ impl NodeSession {
     /// Sends the retained messages for one SUBSCRIBE.
     async fn send_requested(&self, request: &Request) {
         let not_from = request.wanted.no_local.then(|| (*self.local.client).into());
-        let mut rest = Some(Reading::new(request.filter.clone(), not_from, None));
+        let mut rest = Some(Reading::new(request.filter.clone(), self.local.principal.clone(), not_from, None));
         let mut is_behind_hints = false;
         while let Some(reading) = rest {
             let (mut found, next) = tokio::select! {

@@ -27,6 +27,7 @@ mod retained;
 mod retained_fences;
 mod retained_limit;
 mod retained_order;
+mod retained_rate;
 mod routes;
 mod sessions;
 mod shard_links;

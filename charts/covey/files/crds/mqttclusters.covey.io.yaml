@@ -1204,6 +1204,11 @@ spec:
                     maxLength: 256
                     minLength: 1
                     type: string
+                  retainedRatePerUser:
+                    description: "Retained messages per second that one broker reads for the subscriptions of one user, 1 to 1000000. Each filter of a SUBSCRIBE counts as at least one, and each KiB as one more. Anonymous clients are one user. Further retained messages arrive later. Default: any number."
+                    maximum: 1000000.0
+                    minimum: 1.0
+                    type: integer
                   topicAliasMaximum:
                     default: 32
                     description: Topic aliases that a client may use, 0 to 65535; default 32; 0 disables them.

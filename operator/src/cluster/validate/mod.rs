@@ -358,6 +358,7 @@ fn mqtt(spec: &MqttClusterSpec, problems: &mut Problems) -> config::Mqtt {
         receive_maximum: spec.mqtt.receive_maximum,
         topic_alias_maximum: spec.mqtt.topic_alias_maximum,
         max_retained_bytes: problems.bytes("mqtt.maxRetainedBytes", &spec.mqtt.max_retained_bytes),
+        retained_rate_per_user: rates::retained(spec.mqtt.retained_rate_per_user, problems),
         // Connections may hold twice as much, and retained messages half of the memory.
         max_buffered_bytes: spec.resources.limits.memory.bytes().unwrap_or_default() / 8,
         max_keep_alive: spec.mqtt.max_keep_alive.as_ref().map_or(0, |time| max_keep_alive(time, problems)),

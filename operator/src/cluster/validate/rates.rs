@@ -1,4 +1,4 @@
-//! Checks and parses `spec.mqtt.rates`, `spec.mqtt.flapping` and `spec.listeners[].rates`, as the schema does.
+//! Checks and parses `spec.mqtt.rates`, `spec.mqtt.retainedRatePerUser`, `spec.mqtt.flapping` and `spec.listeners[].rates`, as the schema does.
 
 use std::num::NonZeroU32;
 
@@ -38,6 +38,10 @@ pub(super) fn validate(parent: &str, rates: &Rates, problems: &mut Problems) -> 
         publishes_per_listener: count(&path("publishesPerListener"), rates.publishes_per_listener, PUBLISHES, problems),
         bytes_per_listener: bytes(&path("bytesPerListener"), rates.bytes_per_listener.as_ref(), problems),
     }
+}
+
+pub(super) fn retained(rate: Option<u32>, problems: &mut Problems) -> Option<NonZeroU32> {
+    count("mqtt.retainedRatePerUser", rate, PUBLISHES, problems)
 }
 
 fn count(field: &str, count: Option<u32>, most: u32, problems: &mut Problems) -> Option<NonZeroU32> {

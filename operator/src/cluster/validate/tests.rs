@@ -81,6 +81,7 @@ fn a_manifest_that_no_api_server_saw_is_refused_in_sentences() {
         ("{resources: {limits: {cpu: 0}}}", "limits.cpu must be more than 0"),
         ("{mqtt: {maxRetainedBytes: 1Gi}}", "half of resources.limits.memory"),
         ("{sessions: {maxQueuedBytes: 0}}", "maxQueuedBytes must be at least 1Ki"),
+        ("{mqtt: {retainedRatePerUser: 0}}", "mqtt.retainedRatePerUser must be"),
         ("{sessions: {maxQueuedBytesPerUser: 1023Ki}}", "maxQueuedBytesPerUser must be at least 1Mi"),
         ("{fence: {closeClientsAfter: 0s}}", "between 1s and 10m"),
         ("{rollout: {drain: {deadline: 2h}}}", "must not exceed 1h"),

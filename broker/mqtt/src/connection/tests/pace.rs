@@ -279,6 +279,25 @@ async fn only_its_own_logins_use_up_the_connection_rate_of_a_user() {
     assert_eq!(answer(of_user("ann")).await, ReasonCode::Success);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_resumed_session_counts_as_a_connection_for_each_hundred_filters_up_to_a_full_bucket() {
+    let one = NonZeroU32::new(1);
+    for (filters, seconds) in [(99, 0), (800, 0), (1300, 2), (10_000, 2)] {
+        let bench = limited(Rates { connections_per_user: one, connections_per_address: one, ..Rates::default() });
+        bench.fake.set(|state| state.filters = (0..filters).map(|number| text(&format!("f/{number}"))).collect());
+        assert_eq!(bench.try_connect(of_user("ann")).await.1.reason, ReasonCode::Success);
+        let (meters, mut waited) = (bench.context.meters(), 0);
+        while !meters.admits_user("ann") {
+            waited += 1;
+            sleep(SECOND).await;
+        }
+        assert_eq!(waited, seconds, "{filters} filters");
+        // No listener has counted the socket of the client.
+        let sockets = (0..20).filter(|_| meters.admit_socket(PEER).is_ok()).count();
+        assert_eq!(sockets, if filters < 100 { 10 } else { 2 }, "{filters} filters");
+    }
+}
+
 #[tokio::test]
 async fn a_connection_keeps_no_state_unless_its_publishes_are_limited() {
     let one = NonZeroU32::new(1);

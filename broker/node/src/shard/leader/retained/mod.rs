@@ -31,7 +31,7 @@ use self::allowance::Allowance;
 use self::unsubscribes::Unsubscribes;
 use super::batch::Waiter;
 use super::{Leader, Term};
-use crate::publish::{Pace, Reading, UserSlot};
+use crate::publish::{Pace, Reading};
 
 /// SUBSCRIBEs that may wait for the messages of one filter. Further ones get no copies of their own.
 const MAX_PASSES: u16 = 1000;
@@ -343,9 +343,9 @@ impl Leader {
                 term.readings.end(&profile.client, profile.owner, [&filter]);
                 continue;
             };
-            let client = Arc::<str>::clone(shared.get_or_insert_with(|| (*profile.client).into()));
-            let pace = Some((term.readings.pace.clone(), UserSlot::of(&profile.principal)));
-            let mut reading = Reading::new(parsed, options.no_local.then(|| client.clone()), pace);
+            let names = || [&profile.client, &profile.principal].map(|name| Arc::<str>::from(&**name));
+            let ([client, user], pace) = (shared.get_or_insert_with(names).clone(), Some(term.readings.pace.clone()));
+            let mut reading = Reading::new(parsed, user, options.no_local.then(|| client.clone()), pace);
             // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
             let wants_all = is_asked || term.readings.unsubscribes.has_any(profile.owner);
             if let Some(last) = session.last_retained(&filter).filter(|_| !wants_all) {

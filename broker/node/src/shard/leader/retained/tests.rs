@@ -39,7 +39,7 @@ async fn a_search_ends_with_its_reading() {
     let wanted = Wanted { reading: Some((ended.clone().drop_guard(), reader.begun.clone())), ..Wanted::default() };
     reader.wanted.insert(filter.clone(), wanted);
     assert!(readings.is_reading("c"));
-    let reading = Reading::new(filter.parse().unwrap(), None, None);
+    let reading = Reading::new(filter.parse().unwrap(), "user".into(), None, None);
     readings.read(
         Rest { client: "c".into(), owner, filter: filter.clone(), ended, reading, woken: None },
         Box::pin(pending()),
