@@ -95,6 +95,14 @@ impl Taken {
         }
         has_room
     }
+
+    /// Displaces the oldest socket without a header if more of those wait than places are free. So they take at most half of the places
+    /// that sockets with an address leave.
+    fn displace_oldest(&mut self) {
+        if self.anonymous.len() > self.free.max(1) {
+            self.anonymous.pop_first();
+        }
+    }
 }
 
 impl Places {
@@ -111,6 +119,7 @@ impl Places {
             return None;
         }
         taken.free = free;
+        taken.displace_oldest();
         Some(Place { places: self.clone(), source })
     }
 }
@@ -163,16 +172,13 @@ struct Anonymous<'a> {
 }
 
 impl<'a> Anonymous<'a> {
-    /// Adds an entry, and removes the oldest if there are more entries than free places. So they take at most half of the places that
-    /// sockets with an address leave, and a new socket finds one.
+    /// Adds an entry, and removes the oldest if there are too many.
     fn enter(places: &'a Places, sender: oneshot::Sender<()>) -> Self {
         let mut taken = places.0.lock();
         taken.arrivals += 1;
         let number = taken.arrivals;
         taken.anonymous.insert(number, sender);
-        if taken.anonymous.len() > taken.free.max(1) {
-            taken.anonymous.pop_first();
-        }
+        taken.displace_oldest();
         Self { places, number }
     }
 }
@@ -198,6 +204,20 @@ mod tests {
             assert!(displaced.as_mut().now_or_never().is_none());
             assert!(places.take(None).unwrap().displaced().now_or_never().is_none());
         }
+    }
+
+    #[test]
+    fn sockets_with_an_address_displace_those_without_a_header() {
+        let places = Places::new(8);
+        let silent: Vec<Place> = (0..4).map(|_| places.take(None).unwrap()).collect();
+        let mut waiting: Vec<_> = silent.iter().map(|place| Box::pin(place.displaced())).collect();
+        let mut count_waiting = || {
+            waiting.retain_mut(|displaced| displaced.now_or_never().is_none());
+            waiting.len()
+        };
+        assert_eq!(count_waiting(), 4);
+        let _direct = [1, 2].map(|last| places.take(Some([192, 0, 2, last].into())).unwrap());
+        assert_eq!(count_waiting(), 2);
     }
 
     #[test]

@@ -105,7 +105,7 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         let stopped = self.context.drain().stopped().clone();
         let (mut backoff, meters, mut releases) = (BACKOFF_MIN, self.context.meters(), interval(RELEASE));
         releases.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut turn_ends = Instant::now();
+        let mut credit = Duration::ZERO;
         loop {
             let accepted = tokio::select! {
                 () = stopped.cancelled() => return,
@@ -118,10 +118,10 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
             match accepted {
                 Ok((stream, peer)) => {
                     backoff = BACKOFF_MIN;
-                    let peer = peer.ip().to_canonical();
+                    let (peer, began) = (peer.ip().to_canonical(), Instant::now());
                     if let Err(refused) = self.serve(stream, peer) {
                         refused.report(peer, &self.context);
-                        turn_ends = share_thread(turn_ends).await;
+                        credit = share_thread(credit.saturating_sub(began.elapsed())).await;
                     }
                 }
                 Err(error) if is_of_one_peer(&error) => debug!(%error, "socket closed before it was accepted"),
@@ -160,18 +160,17 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
     }
 }
 
-/// Yields if the listener's turn has ended, and returns the end of its present turn.
+/// Yields if the listener has no `credit` left, and returns its credit: the time that it may spend on refusals before it yields again.
 ///
-/// A flood of refused sockets must not delay admitted clients, and must not fill the backlog of a busy node either. So a turn lasts as
-/// long as the other tasks have just taken: one refusal on an idle node, and half of the time on a busy one.
-async fn share_thread(turn_ends: Instant) -> Instant {
-    let began = Instant::now();
-    if began < turn_ends {
-        return turn_ends;
+/// A flood of refused sockets must not delay admitted clients, and must not fill the backlog of a busy node either. So the listener gets as
+/// much time as the other tasks have just taken. That is one refusal on an idle node, and many on a busy one.
+async fn share_thread(credit: Duration) -> Duration {
+    if !credit.is_zero() {
+        return credit;
     }
+    let began = Instant::now();
     yield_now().await;
-    let now = Instant::now();
-    now + (now - began)
+    began.elapsed()
 }
 
 /// Returns whether the socket has one of the last eighth of the file descriptors. A new one has the lowest free number.

@@ -25,7 +25,7 @@ const MAX_HANDSHAKE: usize = 2 * MAX_RECORD;
 const READ_BYTES: usize = 4 << 10;
 /// Bytes after which other tasks get their turn.
 const TURN_BYTES: usize = 32 << 10;
-/// Rate of records without plaintext after the handshake. Libraries send a `KeyUpdate` after gigabytes or hours.
+/// Rate of records without plaintext after the handshake. Libraries rarely send a `KeyUpdate`.
 const EMPTY_RECORDS: Rate = Rate { per_second: NonZeroU32::new(2).unwrap(), burst: Duration::from_secs(16) };
 
 /// The socket below TLS.

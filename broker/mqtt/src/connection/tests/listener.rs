@@ -169,6 +169,24 @@ async fn other_tasks_run_between_the_refusals_of_a_flood_of_sockets() {
 }
 
 #[tokio::test]
+async fn a_busy_node_refuses_many_sockets_in_each_round_of_the_runtime() {
+    let bench = Bench::new();
+    bench.rules.ban("127.0.0.1");
+    let listener = bind(&bench, Transport::default());
+    (0..1000).for_each(|_| drop(std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap()));
+    tokio::time::pause();
+    tokio::spawn(listener.run());
+    let mut rounds = 0;
+    while bench.counts.all().len() < 1000 {
+        // Other tasks take this long.
+        tokio::time::advance(Duration::from_millis(50)).await;
+        rounds += 1;
+    }
+    // Tokio lets a task accept 128 sockets before it must yield.
+    assert!(rounds <= 1000 / 128 + 4, "{rounds} rounds");
+}
+
+#[tokio::test]
 async fn a_banned_address_is_closed_before_it_sends_anything() {
     let bench = Bench::new();
     bench.rules.ban("127.0.0.1");
