@@ -113,6 +113,11 @@ impl UserRates {
 pub struct UserRate(Arc<SharedRate>);
 
 impl UserRate {
+    /// Takes one token if that needs no wait. Returns whether it did.
+    pub fn try_take_one(&self) -> bool {
+        self.0.try_take(Cost::one(0), Instant::now())
+    }
+
     /// Takes one token when the bucket has one. Earlier callers go first. Cancel safe.
     pub async fn take_one(&self) {
         self.0.take(Cost::one(0)).await;

@@ -115,9 +115,12 @@ impl Reading {
         Self { as_of: None, after: None, ..self }
     }
 
-    /// Takes one token from the rate of the user. Logs the first time that the user has none left.
+    /// Takes one token from the rate of the user. Logs the first time that it has to wait.
     async fn wait_for(&mut self, rate: &UserRate) {
-        if rate.is_overdrawn() && !std::mem::replace(&mut self.is_logged, true) {
+        if rate.try_take_one() {
+            return;
+        }
+        if !std::mem::replace(&mut self.is_logged, true) {
             let (user, filter) = (cut(&self.user, NAME_BYTES), cut(&self.filter, NAME_BYTES));
             log_limited!(
                 INFO,
@@ -468,9 +471,23 @@ fn as_publication(topic: &str, message: Message) -> Publication {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+    use crate::publish::message::text;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reading_logs_its_wait_although_the_user_owes_nothing() {
+        let rate = UserRates::new(std::num::NonZeroU32::new(1)).unwrap().of("user");
+        let mut reading = Reading::new(Filter::new(text("a")).unwrap(), "user".into(), None, None);
+        reading.wait_for(&rate).await;
+        assert!(!reading.is_logged);
+        while rate.try_take_one() {}
+        reading.wait_for(&rate).await;
+        assert!(reading.is_logged);
+    }
+
     /// The value is the beginning of `printf 'device\0a/b' | sha256sum`.
     #[test]
     fn all_versions_give_a_fence_the_same_key() {
-        assert_eq!(super::fence_key("device", "a/b"), 0xcaa5_d0ec_cb85_d592);
+        assert_eq!(fence_key("device", "a/b"), 0xcaa5_d0ec_cb85_d592);
     }
 }

@@ -39,6 +39,7 @@ mod recovery;
 mod replicas;
 mod resubscribe;
 mod retained_limit;
+mod retained_rate;
 mod scheduler;
 mod schedules;
 mod stalls;
@@ -94,6 +95,7 @@ const EXPECTED: &[&str] = &[
     recovery::RECOVERIES,
     full_queues::CLOSED,
     retained_limit::REFUSED,
+    retained_rate::DELAYS,
     subscription_limit::REFUSED,
     subscription_limit::REFUSED_SHARES,
     subscription_limit::FLUSHES,

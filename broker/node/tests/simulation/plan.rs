@@ -63,6 +63,8 @@ pub(crate) struct Plan {
     pub(crate) has_ballast: bool,
     /// Chance of each [knob](crate::knobs) to be small, in quarters.
     pub(crate) small_knobs: u32,
+    /// Set if retained messages have a [low rate](crate::retained_rate).
+    pub(crate) has_retained_rate: bool,
     pub(crate) subject: Option<Subject>,
     /// Set if the seed ends with the [end of all sessions](crate::departure).
     pub(crate) departs: bool,
@@ -157,6 +159,8 @@ impl Plan {
             schedule,
             has_ballast,
             small_knobs,
+            // With small knobs a reading has many slices, and each would wait half a minute.
+            has_retained_rate: !needs_usual_knobs && small_knobs == 0 && seed % 19 >= 10,
             subject,
             departs: seed % 11 == 4,
             faults,

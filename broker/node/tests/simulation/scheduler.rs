@@ -13,6 +13,8 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
+use crate::retained_rate;
+
 /// Step of the simulated time.
 pub(crate) const TICK: Duration = Duration::from_millis(2);
 
@@ -29,7 +31,7 @@ pub(crate) fn install() {
     let targets: Targets = crate::variable("RUST_LOG").map(|text| text.parse().unwrap()).unwrap_or_default();
     let timer: fn(&mut Writer<'_>) -> fmt::Result = |line| write!(line, "{:.3}", now().as_secs_f64());
     let lines = tracing_subscriber::fmt::layer().with_timer(timer).with_ansi(false).with_writer(std::io::stderr);
-    tracing_subscriber::registry().with(lines).with(targets).init();
+    tracing_subscriber::registry().with(lines.with_filter(targets)).with(retained_rate::count_delays()).init();
 }
 
 /// Returns the time since the simulation began.

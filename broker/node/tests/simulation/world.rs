@@ -17,7 +17,7 @@ use crate::network::Network;
 use crate::operator::Operator;
 use crate::plan::{Plan, Subject};
 use crate::scheduler::{now, tick};
-use crate::{full_queues, knobs, replicas, retained_limit, subscription_limit};
+use crate::{full_queues, knobs, replicas, retained_limit, retained_rate, subscription_limit};
 
 /// Name of the count of new leaders.
 pub(crate) const ELECTIONS: &str = "elections";
@@ -44,6 +44,7 @@ pub(crate) struct World {
     pub(crate) operator: Option<Operator>,
     /// Highest term in which each group was seen with a leader.
     terms: BTreeMap<GroupId, u64>,
+    has_retained_rate: bool,
 }
 
 impl World {
@@ -61,12 +62,20 @@ impl World {
             Some(Subject::SubscriptionLimit) => config.mqtt.max_buffered_bytes = subscription_limit::BUDGET_BYTES,
             Some(Subject::Timers | Subject::Recovery) | None => {}
         }
+        config.mqtt.retained_rate_per_user = retained_rate::PER_SECOND.filter(|_| plan.has_retained_rate);
         let (config, network) = (Arc::new(config), Network::new(plan.link_delay, plan.without_frames));
         let machines = (0..nodes)
             .map(|ordinal| Machine::new(ordinal, config.clone(), network.clone(), plan.write_time, root))
             .collect();
-        let mut world =
-            Self { machines, network, clients: Vec::new(), pace: Pace::FINISH, operator: None, terms: BTreeMap::new() };
+        let mut world = Self {
+            machines,
+            network,
+            clients: Vec::new(),
+            pace: Pace::FINISH,
+            operator: None,
+            terms: BTreeMap::new(),
+            has_retained_rate: plan.has_retained_rate,
+        };
         (plan.formation)(&mut world);
         let roles = [[Role::Publisher; PUBLISHERS].as_slice(), &[Role::Subscriber; 4], &[Role::Visitor; 2]].concat();
         world.clients.push(Client::new(roles.len(), Role::Watcher, QoS::ExactlyOnce));
@@ -126,6 +135,9 @@ impl World {
         self.settle();
         self.add_client(Role::Reader, QoS::AtLeastOnce);
         self.run_until_silent();
+        while self.has_retained_rate && now() < self.clients.last().unwrap().heard + retained_rate::PAUSE {
+            self.run_for(LOOK);
+        }
         replicas::compare_all(self);
         complete();
     }
