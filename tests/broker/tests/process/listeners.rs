@@ -94,10 +94,15 @@ pub(super) async fn tunnel(
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     tokio::spawn(async move {
-        while let Ok((near, _)) = listener.accept().await {
+        while let Ok((near, peer)) = listener.accept().await {
             let (to, client) = (to.clone(), client.clone());
             tokio::spawn(async move {
-                let far = TcpStream::connect(&to).await?;
+                let socket = tokio::net::TcpSocket::new_v4()?;
+                // The broker sees the address of the client.
+                if peer.ip() != std::net::Ipv4Addr::LOCALHOST {
+                    socket.bind((peer.ip(), 0).into())?;
+                }
+                let far = socket.connect(to.parse()?).await?;
                 far.set_nodelay(true)?;
                 if has_tls {
                     let far = TlsConnector::from(client).connect("localhost".try_into()?, far).await?;

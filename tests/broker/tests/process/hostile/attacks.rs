@@ -1,23 +1,23 @@
 //! What hostile clients do. An attacker repeats one round until the attack is over.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
-use covey_codec::packet::{
-    Ack, Connect, Publish, PublishProperties, SubAck, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
-};
-use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, encode};
+use covey_codec::ProtocolVersion::{V5, V311};
+use covey_codec::packet::{Ack, Connect, Publish, SubAck};
+use covey_codec::{Decoder, MqttStr, Packet, QoS, encode};
 use covey_tests::Result;
 use covey_tests::client::{Client, Options};
 use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use ProtocolVersion::{V5, V311};
+use super::subscribers;
+use super::target::{Target, address, encoded, exchange, new_client, publish, subscribe, text, until_closed};
 
 /// A remaining length of 256 MiB, the most that MQTT can express.
 const HUGE: [u8; 4] = [0xFF, 0xFF, 0xFF, 0x7F];
@@ -27,23 +27,6 @@ const RECEIVE_MAXIMUM: u16 = 64;
 const ECHO_BYTES: usize = 200_000;
 /// Topic of floods.
 const FLOODED: &str = "hostile/flood";
-
-/// Where attackers connect.
-#[derive(Debug, Default)]
-pub(super) struct Target {
-    /// Addresses of the listeners: mqtt, mqtts, ws and wss.
-    pub(super) sockets: Vec<String>,
-    /// Addresses at which the same listeners take MQTT packets, because something else adds TLS and WebSocket.
-    pub(super) streams: Vec<String>,
-    /// Addresses of the listeners that await a TLS handshake.
-    pub(super) tls: Vec<String>,
-    /// Addresses at which listeners take HTTP requests.
-    pub(super) requests: Vec<String>,
-    /// Sockets that attackers have opened.
-    pub(super) opened: AtomicUsize,
-    /// PUBACKs and SUBACKs that a crowd has got.
-    pub(super) answered: Arc<AtomicUsize>,
-}
 
 /// One kind of attack.
 #[derive(Debug, Clone, Copy)]
@@ -60,10 +43,22 @@ pub(super) enum Attack {
     RandomBytes,
     /// Packets that announce 256 MiB, before and after the client is admitted.
     HugePackets,
+    /// CONNECTs with 100 kB of user properties, the name of the probes' user and a wrong password.
+    WrongPasswords,
+    /// Publishes at QoS 1 that all have one packet id.
+    ReusedIds,
     /// A client that is admitted, and vanishes without closing its socket.
     Abandoned,
     /// Thousands of subscriptions, again and again.
     Subscriptions,
+    /// Filters of 65,000 bytes in transient sessions.
+    LongFilters,
+    /// UNSUBSCRIBEs with 10,000 filters each.
+    LongUnsubscribes,
+    /// New durable sessions that subscribe and stay offline.
+    Sessions,
+    /// A durable session with 10,000 subscriptions that connects again and again.
+    Resumes,
     /// Small messages at QoS 0, as fast as the broker takes them.
     Floods,
     /// Subscribers that read nothing of what is published at QoS 0.
@@ -74,13 +69,30 @@ pub(super) enum Attack {
     UnreleasedQos2,
     /// Retained messages, each to another topic.
     RetainedMessages,
-    /// Subscriptions for which all their topics are looked at, and none matches.
+    /// Retained messages at QoS 0 to one topic, as fast as the broker takes them.
+    RetainedFloods,
+    /// Subscriptions for which the broker looks at the topics of 2,000 retained messages, and none matches.
     Searches,
+    /// Subscriptions that ask for those messages, in durable and transient sessions.
+    Replays,
     /// Connections that take the same session over from each other.
     Takeovers,
 }
 
 impl Attack {
+    /// Returns the address of the attackers; `None` is 127.0.0.1.
+    ///
+    /// A broker with rates reads the sockets of an attack long after its end, which would leave the next one no rate. So attacks that
+    /// send many packets have an address each. Those before them in the enum open more sockets than `bind` has ports.
+    pub(super) fn address(self) -> Option<Ipv4Addr> {
+        (self as u8 >= Self::Subscriptions as u8).then(|| Ipv4Addr::new(127, 0, 1, self as u8))
+    }
+
+    /// Returns whether the attackers count answers. These attacks need a preparation, and are harmless if that fails.
+    pub(super) fn counts_answers(self) -> bool {
+        matches!(self, Self::Resumes | Self::Searches | Self::Replays)
+    }
+
     /// Does it once. The broker may end it at any time, which is an error here.
     pub(super) async fn round(self, target: &Target, attacker: usize) -> Result<()> {
         match self {
@@ -90,14 +102,23 @@ impl Attack {
             Self::EndlessRequest => endless_request(target, attacker).await,
             Self::RandomBytes => random_bytes(target, attacker).await,
             Self::HugePackets => huge_packets(target, attacker).await,
+            Self::WrongPasswords => wrong_password(target, attacker).await,
+            Self::ReusedIds => repeat(target, attacker, QoS::AtLeastOnce, false).await,
             Self::Abandoned => abandon(target, attacker).await,
-            Self::Subscriptions => subscriptions(target, attacker).await,
+            Self::Subscriptions => subscribers::many_filters(target, attacker).await,
+            Self::LongFilters => subscribers::long_filters(target, attacker).await,
+            Self::LongUnsubscribes => subscribers::long_unsubscribes(target, attacker).await,
+            Self::Sessions => subscribers::leave_session(target, attacker).await,
+            Self::Resumes => subscribers::resume(target, attacker).await,
             Self::Floods => flood(target, attacker).await,
             Self::SlowReaders => unread(target, attacker, QoS::AtMostOnce, 200_000).await,
             Self::Unacknowledged => unread(target, attacker, QoS::AtLeastOnce, 1000).await,
             Self::UnreleasedQos2 => publishes(target, attacker, QoS::ExactlyOnce, false).await,
             Self::RetainedMessages => publishes(target, attacker, QoS::AtLeastOnce, true).await,
-            Self::Searches => searches(target, attacker).await,
+            Self::RetainedFloods => repeat(target, attacker, QoS::AtMostOnce, true).await,
+            Self::Searches | Self::Replays if attacker == 0 => subscribers::retain(target).await,
+            Self::Searches => subscribers::search(target, attacker).await,
+            Self::Replays => subscribers::replay(target, attacker).await,
             Self::Takeovers => take_over(target, attacker).await,
         }
     }
@@ -147,55 +168,6 @@ impl Crowd {
         };
         Ok(acknowledged_flood(stream, window, request, target.answered.clone()).map(drop).left_future())
     }
-}
-
-impl Target {
-    /// Connects to one of the addresses.
-    async fn dial(&self, addresses: &[String], attacker: usize) -> Result<TcpStream> {
-        let socket = TcpSocket::new_v4()?;
-        // The kernel would give each of thousands of sockets megabytes.
-        socket.set_send_buffer_size(64 << 10)?;
-        let stream = socket.connect(address(addresses, attacker)?.parse()?).await?;
-        self.opened.fetch_add(1, Ordering::Relaxed);
-        Ok(stream)
-    }
-
-    /// Connects as an MQTT client and returns its stream behind the CONNACK. A session outlives it by a second.
-    async fn admitted(&self, version: ProtocolVersion, attacker: usize) -> Result<TcpStream> {
-        self.session(version, attacker, version == V5).await
-    }
-
-    async fn session(&self, version: ProtocolVersion, attacker: usize, is_durable: bool) -> Result<TcpStream> {
-        let mut stream = self.dial(&self.streams, attacker).await?;
-        let mut connect = Connect::new(version, text(&format!("hostile-{attacker}-{}", rand::random::<u32>()))?);
-        connect.clean_start = true;
-        connect.properties.session_expiry_interval = is_durable.then_some(1);
-        stream.write_all(&encoded(&Packet::Connect(Box::new(connect)), version)?).await?;
-        // Type, remaining length, flags and reason, then the properties.
-        let [_, remaining, _, reason] = stream.read_u32().await?.to_be_bytes();
-        anyhow::ensure!(reason == 0, "refused: {reason}");
-        stream.read_exact(&mut vec![0; usize::from(remaining).saturating_sub(2)]).await?;
-        Ok(stream)
-    }
-}
-
-fn address(addresses: &[String], attacker: usize) -> Result<&str> {
-    Ok(addresses.iter().cycle().nth(attacker).context("no address")?)
-}
-
-fn text(text: &str) -> Result<MqttStr> {
-    Ok(MqttStr::new(text)?)
-}
-
-fn encoded(packet: &Packet, version: ProtocolVersion) -> Result<Bytes> {
-    let mut bytes = BytesMut::new();
-    encode(packet, version, &mut bytes)?;
-    Ok(bytes.freeze())
-}
-
-async fn until_closed(stream: &mut TcpStream) -> Result<()> {
-    while stream.read(&mut [0; 1024]).await? > 0 {}
-    Ok(())
 }
 
 async fn slow_connect(target: &Target, attacker: usize) -> Result<()> {
@@ -251,47 +223,22 @@ async fn huge_packets(target: &Target, attacker: usize) -> Result<()> {
     until_closed(&mut stream).await
 }
 
-/// Sends packets and waits for as many bytes as their answers have at least.
-async fn exchange(stream: &mut TcpStream, packets: &[u8], answers: usize) -> Result<()> {
-    stream.write_all(packets).await?;
-    stream.read_exact(&mut vec![0; answers]).await?;
-    Ok(())
+async fn wrong_password(target: &Target, attacker: usize) -> Result<()> {
+    let (username, password) = (Some(text("other")?), Some(Bytes::from_static(b"wrong")));
+    let mut connect = Connect { username, password, ..new_client(V5, attacker)? };
+    // The broker refuses more than 256 before it checks the password.
+    let (count, bytes) = if rand::random() { (256, 400) } else { (20_000, 0) };
+    connect.properties.user_properties = vec![(MqttStr::default(), text(&"x".repeat(bytes))?); count];
+    target.connect(connect, attacker).await.map(drop)
 }
 
-fn subscribe(number: u16, filters: impl Iterator<Item = String>, qos: QoS) -> Result<Bytes> {
-    let mut wanted = Subscribe {
-        packet_id: PacketId::new(number).context("packet id 0")?,
-        properties: SubscribeProperties::default(),
-        subscriptions: vec![],
-    };
-    for filter in filters {
-        let options = SubscriptionOptions { qos, ..SubscriptionOptions::default() };
-        wanted.subscriptions.push(Subscription { filter: text(&filter)?, options });
-    }
-    encoded(&Packet::Subscribe(wanted), V5)
-}
-
-async fn subscriptions(target: &Target, attacker: usize) -> Result<()> {
+/// Sends one PUBLISH again and again, and reads nothing.
+async fn repeat(target: &Target, attacker: usize, qos: QoS, retain: bool) -> Result<()> {
     let mut stream = target.admitted(V5, attacker).await?;
-    for number in 1..=20 {
-        let filters = (0..500).map(|filter| format!("hostile/{attacker}/{number}/{filter}/+/x"));
-        exchange(&mut stream, &subscribe(number, filters, QoS::AtLeastOnce)?, 500).await?;
+    let packets = publish("hostile/repeated", qos, 1, 1000, retain, V5)?.repeat(50);
+    loop {
+        stream.write_all(&packets).await?;
     }
-    Ok(())
-}
-
-/// Returns a PUBLISH with a payload of `size` bytes. A retained one expires after some seconds.
-fn publish(topic: &str, qos: QoS, number: u16, size: usize, retain: bool, version: ProtocolVersion) -> Result<Bytes> {
-    let publish = Publish {
-        qos,
-        retain,
-        topic: text(topic)?,
-        packet_id: PacketId::new(number).filter(|_| qos > QoS::AtMostOnce),
-        properties: PublishProperties { message_expiry_interval: retain.then_some(5), ..PublishProperties::default() },
-        payload: vec![b'x'; size].into(),
-        ..Publish::default()
-    };
-    encoded(&Packet::Publish(publish), version)
 }
 
 async fn flood(target: &Target, attacker: usize) -> Result<()> {
@@ -381,17 +328,8 @@ async fn publishes(target: &Target, attacker: usize, qos: QoS, retain: bool) -> 
     exchange(&mut stream, &packets, 4 * usize::from(RECEIVE_MAXIMUM)).await
 }
 
-async fn searches(target: &Target, attacker: usize) -> Result<()> {
-    let mut stream = target.admitted(V5, attacker).await?;
-    for number in 1..=50 {
-        let subscribe = subscribe(number, std::iter::once("+/nothing".to_owned()), QoS::AtMostOnce)?;
-        exchange(&mut stream, &subscribe, 6).await?;
-    }
-    Ok(())
-}
-
 async fn take_over(target: &Target, attacker: usize) -> Result<()> {
-    let options = Options { clean_start: false, ..Options::nobody("hostile-same") };
+    let options = Options { clean_start: false, from: target.from, ..Options::nobody("hostile-same") };
     let (client, _) = Client::open(address(&target.streams, attacker)?, &options).await?;
     target.opened.fetch_add(1, Ordering::Relaxed);
     client.closed(Duration::from_secs(1)).await.map(drop)

@@ -12,9 +12,10 @@ use covey_tests::{Result, wait};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 
-use super::attacks::{Attack, Target};
+use super::attacks::Attack;
 use super::cores::yield_to_others;
 use super::probe::{self, Probe};
+use super::target::Target;
 use super::{RETURNED_AFTER, duration, latency_slack, resident, target};
 use crate::folder;
 use crate::listeners::Authority;

@@ -11,9 +11,10 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::attacks::{Crowd, Target};
+use super::attacks::Crowd;
 use super::duration;
 use super::probe::{self, Probe};
+use super::target::Target;
 use crate::listeners::Authority;
 use crate::{folder, series};
 

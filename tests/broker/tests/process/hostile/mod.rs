@@ -8,6 +8,8 @@ mod connections;
 mod cores;
 mod crowds;
 mod probe;
+mod subscribers;
+mod target;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,28 +21,38 @@ use covey_tests::{Result, wait};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use self::attacks::{Attack, Target};
+use self::attacks::Attack;
 use self::cores::Cores;
 use self::probe::Probe;
+use self::target::Target;
 use super::folder;
 use super::listeners::{Authority, LISTENERS, tunnel};
 use super::memory::memory;
 
 /// The attacks, with the number of attackers.
-const ATTACKS: [(Attack, usize); 14] = [
+const ATTACKS: [(Attack, usize); 23] = [
     (Attack::Silence, 400),
     (Attack::SlowConnect, 200),
     (Attack::HalfHandshake, 200),
     (Attack::EndlessRequest, 200),
     (Attack::RandomBytes, 16),
     (Attack::HugePackets, 40),
+    (Attack::WrongPasswords, 300),
+    (Attack::ReusedIds, 4),
+    (Attack::Abandoned, 200),
     (Attack::Subscriptions, 2),
+    (Attack::LongFilters, 4),
+    (Attack::LongUnsubscribes, 4),
+    (Attack::Sessions, 4),
+    (Attack::Resumes, 1),
     (Attack::Floods, 3),
     (Attack::SlowReaders, 16),
     (Attack::Unacknowledged, 4),
     (Attack::UnreleasedQos2, 4),
     (Attack::RetainedMessages, 4),
-    (Attack::Searches, 4),
+    (Attack::RetainedFloods, 4),
+    (Attack::Searches, 5),
+    (Attack::Replays, 5),
     (Attack::Takeovers, 4),
 ];
 /// Seconds of an attack unless `COVEY_TEST_ATTACK_SECONDS` says otherwise.
@@ -72,7 +84,7 @@ fn duration() -> Result<Duration> {
     number("COVEY_TEST_ATTACK_SECONDS", SECONDS).map(Duration::from_secs)
 }
 
-/// Returns the `mqtt.rates` that `COVEY_TEST_RATES` has as YAML. The default is none.
+/// Returns the rates that `COVEY_TEST_RATES` has, as the YAML of `spec.mqtt`. The default is none.
 #[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
 fn rates() -> Option<String> {
     std::env::var("COVEY_TEST_RATES").ok()
@@ -82,7 +94,7 @@ fn rates() -> Option<String> {
 fn with_rates(manifest: &str) -> Result<String> {
     let Some(rates) = rates() else { return Ok(manifest.to_owned()) };
     let (head, spec) = manifest.split_once("\nspec:\n").context("the manifest has no spec")?;
-    Ok(format!("{head}\nspec:\n  mqtt: {{rates: {rates}}}\n{spec}"))
+    Ok(format!("{head}\nspec:\n  mqtt: {rates}\n{spec}"))
 }
 
 /// Returns the attacks that `COVEY_TEST_ATTACKS` names, separated by commas. The default is all.
@@ -121,9 +133,10 @@ async fn target(local: &Local, authority: &Authority) -> Result<Target> {
     Ok(target)
 }
 
-/// Runs an attack and returns the number of sockets that it has opened.
-async fn run(attack: Attack, attackers: usize, target: &Arc<Target>, time: Duration) -> usize {
-    let before = target.opened.load(Ordering::Relaxed);
+/// Runs an attack. Returns the number of sockets that it has opened, and of answers that it has counted.
+async fn run(attack: Attack, attackers: usize, target: &Target, time: Duration) -> [usize; 2] {
+    let (opened, answered) = Default::default();
+    let target = Arc::new(Target { from: attack.address(), opened, answered, ..target.clone() });
     let mut tasks = JoinSet::new();
     for attacker in 0..attackers {
         let target = target.clone();
@@ -137,7 +150,7 @@ async fn run(attack: Attack, attackers: usize, target: &Arc<Target>, time: Durat
     }
     sleep(time).await;
     tasks.shutdown().await;
-    target.opened.load(Ordering::Relaxed) - before
+    [&target.opened, &target.answered].map(|count| count.load(Ordering::Relaxed))
 }
 
 /// Returns the bytes that a process has allocated. Its code does not count: the kernel loads and drops that as it likes.
@@ -148,7 +161,7 @@ fn resident(pid: u32) -> Result<u64> {
 /// The attacked broker, and clients that behave.
 struct Scene {
     pid: u32,
-    target: Arc<Target>,
+    target: Target,
     /// A transient session of the attacked broker.
     probe: Probe,
     /// A durable one.
@@ -180,19 +193,21 @@ impl Scene {
         self.report("no attack").await
     }
 
-    /// Makes each attack for this time. `calm` has both p99 without one.
-    async fn attack(&mut self, time: Duration, calm: [Duration; 2]) -> Result<()> {
+    /// Makes each attack for this time, and returns those that delay others too much. `calm` has both p99 without an attack.
+    async fn attack(&mut self, time: Duration, calm: [Duration; 2]) -> Result<Vec<(Attack, [Duration; 2])>> {
         let mut late = vec![];
         for (attack, attackers) in chosen()? {
-            let sockets = run(attack, attackers, &self.target, time).await;
-            let p99 = self.report(&format!("{attack:?} with {sockets} sockets")).await?;
+            let [sockets, answers] = run(attack, attackers, &self.target, time).await;
+            let p99 = self.report(&format!("{attack:?} with {sockets} sockets and {answers} counted answers")).await?;
+            // On a busy machine the preparation can outlast an ordinary run.
+            let needs_answers = attack.counts_answers() && time != Duration::from_secs(SECONDS);
+            assert!(answers > 0 || !needs_answers, "{attack:?}: the attackers got nothing that they asked for");
             assert!(sockets >= attackers, "{attack:?}: only {sockets} of {attackers} attackers have connected");
             if std::iter::zip(p99, calm).any(|(p99, calm)| p99 > 2 * calm + latency_slack(time)) {
                 late.push((attack, p99));
             }
         }
-        assert!(late.is_empty(), "p99 was {calm:?} before, and during attacks {late:?}");
-        Ok(())
+        Ok(late)
     }
 }
 
@@ -203,7 +218,7 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
     std::fs::write(&file, with_rates(&authority.manifest(1)?)? + probe::USER)?;
     let start = async |name| Local::start_by(cores.covey()?, &file, &folder.path().join(name), free_ports(4)?).await;
     let (local, other) = (start("attacked").await?, start("control").await?);
-    let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
+    let (pid, target) = (local.pid(0)?, target(&local, &authority).await?);
     cores.arrange(other.pid(0)?).await?;
     let (probe, durable, control) = (Probe::transient(&local)?, Probe::durable(&local)?, Probe::transient(&other)?);
     let mut scene = Scene { pid, target, probe, durable, control };
@@ -212,7 +227,7 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
     for round in 1..=number("COVEY_TEST_ATTACK_ROUNDS", 1)? {
         let calm = scene.rest(time.max(CALM)).await?;
         let before = *at_start.get_or_insert(resident(pid)?);
-        scene.attack(time, calm).await?;
+        let late = scene.attack(time, calm).await?;
         let peak = memory(pid, "VmHWM:")?;
         assert!(peak < MEMORY_LIMIT, "the broker took {} MiB", peak >> 20);
         // A long run reports what is left at the end of the time, not the first value within the slack.
@@ -221,6 +236,7 @@ async fn hostile_clients_neither_exhaust_a_broker_nor_delay_others() -> Result<(
         let is_returned = async || resident(pid).ok().filter(|now| *now <= before + before / 10 + MEMORY_SLACK);
         let now = wait::until("the memory is returned", RETURNED_AFTER.saturating_sub(pause), is_returned).await?;
         println!("after round {round}: {} KiB; at the start {} KiB; peak {} KiB", now >> 10, before >> 10, peak >> 10);
+        assert!(late.is_empty(), "p99 was {calm:?} before, and during attacks {late:?}");
     }
     assert_eq!(local.pid(0)?, pid, "the broker was restarted");
     tokio::try_join!(local.stop(), other.stop()).map(drop)

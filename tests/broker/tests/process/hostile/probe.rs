@@ -37,7 +37,7 @@ impl Probe {
         Self::start(local, "transient", true)
     }
 
-    /// The client stops when the result is dropped. Each kind has an address, and so rates, of its own. Attackers have 127.0.0.1.
+    /// The client stops when the result is dropped. Each kind has an address, and so rates, of its own. Attackers have others.
     fn start(local: &Local, client_id: &str, clean_start: bool) -> Result<Self> {
         let options = Options::new(client_id, "other", &local.password("other")?);
         let from = Some(Ipv4Addr::new(127, 0, 0, 2 + u8::from(clean_start)));
