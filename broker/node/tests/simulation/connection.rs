@@ -17,7 +17,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::history::{ConnectionId, Event, Received, count, record};
+use crate::history::{ConnectionId, Event, Received, count, is_abandoned, record};
 use crate::machine::Machine;
 use crate::scheduler::{TICK, now};
 use crate::{ballast, subscription_limit, timers};
@@ -145,7 +145,7 @@ async fn serve(
         tokio::select! {
             // Deliveries first: an answer then shows that the client has what the node had for it before the request.
             biased;
-            event = events.recv() => if event.and_then(|event| pass_on(event, &mut unacknowledged, &out)).is_none() {
+            event = events.recv() => if event.and_then(|event| pass_on(id, event, &mut unacknowledged, &out)).is_none() {
                 break;
             },
             () = draining.cancelled() => break,
@@ -210,7 +210,12 @@ async fn say_goodbye(
 }
 
 /// Sends the packet of an event. Returns `None` if the event ends the connection. `unacknowledged` has the packet ids of its deliveries.
-fn pass_on(event: session::Event, unacknowledged: &mut BTreeSet<u16>, out: &UnboundedSender<FromNode>) -> Option<()> {
+fn pass_on(
+    id: ConnectionId,
+    event: session::Event,
+    unacknowledged: &mut BTreeSet<u16>,
+    out: &UnboundedSender<FromNode>,
+) -> Option<()> {
     if let session::Event::Deliver(delivery) = &event {
         unacknowledged.extend(delivery.packet_id.map(PacketId::get));
     }
@@ -235,7 +240,9 @@ fn pass_on(event: session::Event, unacknowledged: &mut BTreeSet<u16>, out: &Unbo
                 Close::TakenOver => "takeovers",
                 Close::Fenced => "fenced connections",
                 Close::QueueFull if unacknowledged.len() > HOARDED => "workers that held too many messages",
-                other => panic!("a connection was closed: {other:?}"),
+                // Its transient session gets large messages, and nobody acknowledges them.
+                Close::QueueFull if is_abandoned(id) => "abandoned connections with a full queue",
+                other => panic!("connection {id} was closed: {other:?}"),
             });
             return None;
         }

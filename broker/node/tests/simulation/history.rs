@@ -45,6 +45,12 @@ pub(crate) fn counted(name: &str) -> u64 {
     HISTORY.with_borrow(|history| history.counts.get(name).copied().unwrap_or(0))
 }
 
+/// Returns whether a client has left this connection open.
+pub(crate) fn is_abandoned(id: ConnectionId) -> bool {
+    let is_it = |event: &Event| matches!(event, Event::Abandoned { connection } if *connection == id);
+    HISTORY.with_borrow(|history| history.events.iter().any(is_it))
+}
+
 /// Returns the number of a new message or connection.
 pub(crate) fn next_number() -> u64 {
     HISTORY.with_borrow_mut(|history| {
