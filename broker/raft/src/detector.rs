@@ -67,6 +67,11 @@ impl Detector {
 
     async fn note_next_end(&mut self) {
         let Some(((node, _), ())) = self.ends.next().await else { return pending().await };
+        self.note_end(node);
+    }
+
+    /// Notes that a connection to this node has ended.
+    pub(super) fn note_end(&mut self, node: NodeId) {
         self.ended.retain(|_, ended| ended.elapsed() < SUSPICION);
         self.ended.insert(node, Instant::now());
     }

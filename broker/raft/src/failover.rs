@@ -3,7 +3,8 @@
 //! A replica depends on one node: its leader, the candidate for which it has voted, or the successor to which it transfers its
 //! leadership. When the [`Detector`] suspects a leader or a candidate, the replica stops honouring its lease, and the voters
 //! campaign in turns. Each campaign begins with a Pre-Vote, which the voters that still hear the leader refuse (module `heard`), so a
-//! broken connection between two nodes changes nothing. A leader whose successor is suspected campaigns again.
+//! broken connection between two nodes changes nothing. A leader whose successor is suspected campaigns again, and so
+//! does a candidate that has not won in its turn (docs/adr/0080-elections-that-fail.md).
 //!
 //! A leader that only a minority answers resigns. Its followers would otherwise refuse their votes to the majority for good
 //! (docs/adr/0076-lasting-partitions.md).
@@ -36,14 +37,19 @@ use super::types::Leadership;
 const TURN: Duration = Duration::from_millis(100);
 /// Turns of each voter. After that the election timeout decides.
 const ROUNDS: u32 = 3;
+/// Pause between the loss of a leader and a campaign. openraft honours even a released lease until the clock has moved on from the
+/// last message.
+const SETTLE: Duration = Duration::from_millis(1);
 
-/// Candidates whose Pre-Vote has shown an older log than that of this node, each with the time of its request.
+/// Candidates whose Pre-Vote this node has refused, each with the time of its request. The next voter need not wait for the end of
+/// their turns.
 ///
-/// A spare follower usually lacks the last entries (docs/adr/0077-spare-followers.md). The next voter need not wait for the end of its turn.
+/// A spare follower usually lacks the last entries (docs/adr/0077-spare-followers.md), and a candidate can notice a failure long before
+/// the others.
 #[derive(Debug, Default)]
-pub(super) struct Laggards(watch::Sender<BTreeMap<NodeId, Instant>>);
+pub(super) struct Refused(watch::Sender<BTreeMap<NodeId, Instant>>);
 
-impl Laggards {
+impl Refused {
     /// Time for which a request counts. Of three voters, a candidate repeats it every second turn.
     const MEMORY: Duration = TURN.saturating_mul(3);
 
@@ -54,12 +60,13 @@ impl Laggards {
         });
     }
 
-    /// Waits for a turn of each of these voters, or until all of them are laggards.
+    /// Waits for a turn of each of these voters, or until all of them were refused.
     async fn await_turns_of(&self, voters: &[NodeId]) {
-        let lags = |asked: &BTreeMap<_, Instant>, voter| asked.get(voter).is_some_and(|at| at.elapsed() < Self::MEMORY);
+        let has_asked =
+            |asked: &BTreeMap<_, Instant>, voter| asked.get(voter).is_some_and(|at| at.elapsed() < Self::MEMORY);
         let mut asked = self.0.subscribe();
-        let all_lag = asked.wait_for(|asked| voters.iter().all(|voter| lags(asked, voter)));
-        drop(timeout(turns(voters.len()), all_lag).await);
+        let all_have_asked = asked.wait_for(|asked| voters.iter().all(|voter| has_asked(asked, voter)));
+        drop(timeout(turns(voters.len()), all_have_asked).await);
     }
 }
 
@@ -82,26 +89,34 @@ pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
         return;
     }
     let mut detector = Detector::new(Arc::clone(&context.channels));
-    let (mut ballot, mut transfer) = (group.ballot.clone(), group.transfer.subscribe());
-    // Last term that this node has won.
-    let mut won = None;
+    let (mut ballot, mut transfer, mut losses) =
+        (group.ballot.clone(), group.transfer.subscribe(), group.heard.losses());
+    // The last leader that this node has known, and the last vote at which it has campaigned again.
+    let (mut last_leader, mut retried) = (None, None);
     loop {
         let vote = ballot.borrow_and_update().vote;
         let voted = vote.leader_id;
         let leads = vote.committed && voted.node_id == context.node;
-        if leads {
-            won = Some(voted.term);
+        if vote.committed {
+            last_leader = Some(voted);
         }
-        // A candidate of the same term with a higher id deposes a leader. It rarely wins, since it lacks the entries of that leader.
-        let is_deposed = won == Some(voted.term) && !vote.committed;
+        let retries =
+            retried != Some(vote) && last_leader.is_some_and(|last| campaigns_again(context.node, vote, last));
         let successor =
             transfer.borrow_and_update().filter(|transfer| transfer.from == voted).map(|transfer| transfer.to);
         let is_running = tokio::select! {
             biased;
             changed = ballot.changed() => changed.is_ok(),
             changed = transfer.changed() => changed.is_ok(),
-            campaigned = sleep(TURN).then(|()| group.campaign(vote, 1)), if is_deposed => {
-                won = None;
+            changed = losses.changed() => {
+                // The turns begin anew, since messages of the leader may have spoiled them.
+                if *losses.borrow() == Some(voted) {
+                    detector.note_end(voted.node_id);
+                }
+                changed.is_ok()
+            }
+            campaigned = sleep(TURN).then(|()| group.campaign(vote, 1)), if retries => {
+                retried = Some(vote);
                 campaigned.is_ok()
             }
             resigned = group.resign_in_a_minority(voted), if leads && successor.is_none() => resigned.is_ok(),
@@ -111,6 +126,16 @@ pub(super) async fn run(group: Arc<Group>, context: Arc<NodeContext>) {
             return;
         }
     }
+}
+
+/// Returns whether `node` campaigns if this vote lasts for a turn. `last` is the last leader that it has known.
+fn campaigns_again(node: NodeId, vote: Vote, last: LeaderId) -> bool {
+    let voted = vote.leader_id;
+    // A candidate of the same term with a higher id deposes a leader. It rarely wins, since it lacks the entries of that leader.
+    let is_deposed = last.node_id == node && last.term == voted.term;
+    // Its requests may be lost or refused, while the others wait for it.
+    let is_candidate = voted.node_id == node && voted.term <= last.term + u64::from(ROUNDS);
+    !vote.committed && (is_deposed || is_candidate)
 }
 
 impl Group {
@@ -220,7 +245,7 @@ impl Group {
         if vote.leader_id.term > 0 {
             tracing::info!(group = %self.id, leader = %gone, "lost the connection to the leader; starting an election");
         }
-        self.laggards.await_turns_of(before).await;
+        join(self.refused.await_turns_of(before), sleep(SETTLE)).await;
         self.campaign(vote, voters.len()).await
     }
 
@@ -232,7 +257,7 @@ impl Group {
         // A refusal means that there is a new vote.
         drop(self.raft.handle_transfer_leader(release).await?);
         // Only now, so that the engine handles a waiting Pre-Vote after the release.
-        self.heard.forget();
+        self.heard.forget(vote.leader_id);
         Ok(())
     }
 
@@ -247,17 +272,29 @@ impl Group {
         self.heard.await_verdict().await;
         let last_of_candidate = request.last_log_id;
         let mut response = self.raft.pre_vote(request).await.map_err(|_| Fatal::Stopped)?;
-        if last_of_candidate < response.last_log_id {
-            self.laggards.note(candidate.node_id);
-        }
         // The engines of a quiescent group take the lease of its leader for expired.
         let leads = self.leadership.borrow().ours && self.quiescence.has_lease();
         response.vote_granted &= !leads && !self.heard.is_recent();
+        // A candidate for which this node has voted asks again. openraft also takes over such a vote from a refusal.
+        let Vote { leader_id: voted, committed } = response.vote;
+        let is_awaited = !committed && voted.node_id == candidate.node_id && voted.term < candidate.term;
+        if !response.vote_granted {
+            self.refused.note(candidate.node_id);
+        } else if is_awaited {
+            // After a slow fsync the vote has only just left. If this answer overtook it, the candidate would give up a won term.
+            sleep(TURN / 2).await;
+        }
+        // The candidate has lost the leader too, and cannot get this vote. Without a campaign both would wait.
+        let has_had_its_turn = *self.campaigned.lock() == Some(response.vote) && !self.heard.is_recent();
+        if last_of_candidate < response.last_log_id && (is_awaited || has_had_its_turn) {
+            self.raft.trigger().elect(true).await?;
+        }
         Ok(response)
     }
 
     /// Campaigns now, and then once in `all` turns, while this node's vote is `vote`.
     async fn campaign(&self, vote: Vote, all: usize) -> Result<(), Fatal<Types>> {
+        *self.campaigned.lock() = Some(vote);
         for _ in 0..ROUNDS {
             // Another vote: somebody is elected, or about to be.
             if self.vote().await? != vote {
@@ -284,21 +321,21 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_voter_skips_the_turns_of_candidates_that_have_just_shown_an_older_log() {
-        let (laggards, [first, second]) = (Laggards::default(), [1, 2].map(NodeId::new));
+    async fn a_voter_skips_the_turns_of_candidates_that_it_has_just_refused() {
+        let (refused, [first, second]) = (Refused::default(), [1, 2].map(NodeId::new));
         let wait = async |voters: &[NodeId]| {
             let began = Instant::now();
-            laggards.await_turns_of(voters).await;
+            refused.await_turns_of(voters).await;
             began.elapsed()
         };
         let ask = async {
             sleep(TURN / 10).await;
-            laggards.note(first);
+            refused.note(first);
         };
         assert_eq!(join(wait(&[first]), ask).await.0, TURN / 10);
         assert_eq!(wait(&[first]).await, Duration::ZERO);
         assert_eq!(wait(&[first, second]).await, TURN * 2);
-        sleep(Laggards::MEMORY).await;
+        sleep(Refused::MEMORY).await;
         assert_eq!(wait(&[first]).await, TURN);
     }
 }

@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use super::backlog::Backlog;
 use super::driver::{Driver, GroupMachine, Progress};
-use super::failover::Laggards;
+use super::failover::Refused;
 use super::heard::Heard;
 use super::leadership::{Ballot, Transfer, Watcher};
 use super::log_store::LogStore;
@@ -27,7 +27,7 @@ use super::network::client::Factory;
 use super::network::rate::Rate;
 use super::proposals::{self, PipelineState, Proposal};
 use super::quiescence::Quiescence;
-use super::raft::{LeaderId, Raft};
+use super::raft::{LeaderId, Raft, Vote};
 use super::retention::Marks;
 use super::state_store::GroupStore;
 use super::turns::Turns;
@@ -65,8 +65,10 @@ pub(super) struct Group {
     pub(super) warned_of_snapshot: Mutex<Option<Instant>>,
     /// Whether the leader is heard.
     pub(super) heard: Arc<Heard>,
-    /// Candidates that cannot get the vote of this node.
-    pub(super) laggards: Laggards,
+    /// Candidates that have just asked this node in vain.
+    pub(super) refused: Refused,
+    /// The vote that this node had at its last campaign.
+    pub(super) campaigned: Mutex<Option<Vote>>,
     /// Replaces the heartbeats of the engine while the group is idle.
     pub(super) quiescence: Arc<Quiescence>,
     /// The longest election timeout.
@@ -229,7 +231,8 @@ impl Group {
             lacked_room: Mutex::default(),
             warned_of_snapshot: Mutex::default(),
             heard: Arc::new(Heard::new(election_max)),
-            laggards: Laggards::default(),
+            refused: Refused::default(),
+            campaigned: Mutex::default(),
             quiescence,
             election_max,
             marks,

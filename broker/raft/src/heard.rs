@@ -1,10 +1,17 @@
 //! Decides whether a follower still hears its leader, and so refuses Pre-Votes.
+//!
+//! The connections of a leader that fails do not end together. Its last messages can arrive after the failure detector has reported it,
+//! and a leader that receives nothing keeps sending. Such a message counts only while its stream is open
+//! (docs/adr/0080-elections-that-fail.md).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
+
+use super::raft::LeaderId;
 
 /// Time by which a voter may notice the failure of the leader later than a candidate, and still grant its Pre-Vote.
 const SKEW: Duration = Duration::from_millis(50);
@@ -19,38 +26,85 @@ const LATE_LEASE: Duration = Duration::from_millis(250);
 /// hours apart could then depose a healthy leader.
 #[derive(Debug)]
 pub(super) struct Heard {
-    /// Time for which a message of the leader counts.
+    /// Time for which a message of the leader counts, and for which a leader stays suspected.
     lease: Duration,
-    times: Mutex<Times>,
-    /// Notified with each change of `times`.
+    state: Mutex<State>,
+    /// Notified with each change of the last message.
     changed: Notify,
+    /// The suspected leader whose stream has ended last.
+    lost: watch::Sender<Option<LeaderId>>,
 }
 
 #[derive(Debug, Default)]
-struct Times {
-    /// Time until which the last message counts. `None` if the connection has ended since.
-    until: Option<Instant>,
-    /// When the connection has last ended.
-    ended: Option<Instant>,
+struct State {
+    /// The last message; `None` if the leader has been lost since.
+    last: Option<Message>,
+    /// The leader that was suspected last, and since when.
+    suspected: Option<(LeaderId, Instant)>,
+    /// Number of streams so far.
+    streams: u64,
+}
+
+#[derive(Debug)]
+struct Message {
+    leader: LeaderId,
+    /// Id of its [`Hearing`]; `None` for a single call.
+    stream: Option<u64>,
+    /// Time until which it counts.
+    until: Instant,
+}
+
+/// One stream on which a leader is heard. Dropping it notes the end of the stream.
+#[derive(Debug)]
+pub(super) struct Hearing {
+    heard: Arc<Heard>,
+    id: u64,
+}
+
+impl State {
+    /// Returns whether this leader has come under suspicion within this time.
+    fn suspects(&self, leader: LeaderId, within: Duration) -> bool {
+        self.suspected.is_some_and(|(suspected, since)| suspected == leader && since.elapsed() < within)
+    }
 }
 
 impl Heard {
     pub(super) fn new(lease: Duration) -> Self {
-        Self { lease, times: Mutex::default(), changed: Notify::new() }
+        Self { lease, state: Mutex::default(), changed: Notify::new(), lost: watch::Sender::default() }
     }
 
-    /// Notes a heartbeat or entries of the leader.
-    pub(super) fn note(&self) {
-        let (now, mut times) = (Instant::now(), self.times.lock());
-        let is_late = times.ended.is_some_and(|ended| now < ended + LATE);
-        times.until = Some(now + if is_late { self.lease.min(LATE_LEASE) } else { self.lease });
+    /// Notes the beginning of a stream.
+    pub(super) fn open(self: &Arc<Self>) -> Hearing {
+        let mut state = self.state.lock();
+        state.streams += 1;
+        Hearing { heard: Arc::clone(self), id: state.streams }
+    }
+
+    /// Notes the heartbeat of an earlier version, which has no stream.
+    pub(super) fn note_call(&self, leader: LeaderId) {
+        self.note(leader, None);
+    }
+
+    fn note(&self, leader: LeaderId, stream: Option<u64>) {
+        let mut state = self.state.lock();
+        let lease = if state.suspects(leader, LATE) { self.lease.min(LATE_LEASE) } else { self.lease };
+        state.last = Some(Message { leader, stream, until: Instant::now() + lease });
         self.changed.notify_waiters();
     }
 
-    /// Notes the end of the connection to the leader.
-    pub(super) fn forget(&self) {
-        *self.times.lock() = Times { until: None, ended: Some(Instant::now()) };
+    /// Forgets the last message, and suspects this leader. A suspicion is not prolonged, so that it ends for a leader that runs.
+    pub(super) fn forget(&self, leader: LeaderId) {
+        let mut state = self.state.lock();
+        state.last = None;
+        if !state.suspects(leader, self.lease) {
+            state.suspected = Some((leader, Instant::now()));
+        }
         self.changed.notify_waiters();
+    }
+
+    /// Returns a receiver that changes whenever a suspected leader was heard again, and the stream of its last message ends.
+    pub(super) fn losses(&self) -> watch::Receiver<Option<LeaderId>> {
+        self.lost.subscribe()
     }
 
     /// Waits for at most [`SKEW`] until the leader is heard again or counts as gone. A refused Pre-Vote would cost a turn.
@@ -63,24 +117,53 @@ impl Heard {
 
     /// Returns whether the leader was heard within its lease.
     pub(super) fn is_recent(&self) -> bool {
-        self.times.lock().until.is_some_and(|until| Instant::now() < until)
+        self.state.lock().last.as_ref().is_some_and(|last| Instant::now() < last.until)
+    }
+}
+
+impl Hearing {
+    /// Notes a heartbeat or entries of the leader.
+    pub(super) fn note(&self, leader: LeaderId) {
+        self.heard.note(leader, Some(self.id));
+    }
+}
+
+impl Drop for Hearing {
+    fn drop(&mut self) {
+        let mut state = self.heard.state.lock();
+        let leader = state.last.as_ref().filter(|last| last.stream == Some(self.id)).map(|last| last.leader);
+        if leader.is_some_and(|leader| state.suspects(leader, self.heard.lease)) {
+            state.last = None;
+            self.heard.changed.notify_waiters();
+            self.heard.lost.send_replace(leader);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use covey_types::NodeId;
     use tokio::time::sleep;
 
     use super::*;
 
     const LEASE: Duration = Duration::from_millis(620);
+    const LEADER: LeaderId = LeaderId { term: 5, node_id: NodeId::new(1) };
+
+    /// Hears a leader on a stream that ends at once, and returns whether that has lost it.
+    fn is_lost_with_its_stream(heard: &Arc<Heard>, leader: LeaderId) -> bool {
+        let losses = heard.losses();
+        heard.open().note(leader);
+        assert_eq!(losses.has_changed().unwrap(), !heard.is_recent());
+        !heard.is_recent()
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_leader_that_outlives_its_connection_gets_a_lease_again() {
         let heard = Heard::new(LEASE);
-        heard.forget();
+        heard.forget(LEADER);
         for lease in [LATE_LEASE, LEASE] {
-            heard.note();
+            heard.note_call(LEADER);
             sleep(lease * 9 / 10).await;
             assert!(heard.is_recent(), "{lease:?}");
             sleep(lease / 10).await;
@@ -89,19 +172,47 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn the_end_of_a_stream_loses_only_a_leader_that_is_suspected() {
+        let heard = Arc::new(Heard::new(LEASE));
+        assert!(!is_lost_with_its_stream(&heard, LEADER));
+        heard.forget(LEADER);
+        assert!(!is_lost_with_its_stream(&heard, LeaderId { term: 6, ..LEADER }));
+        assert!(is_lost_with_its_stream(&heard, LEADER));
+        sleep(LEASE / 2).await;
+        heard.forget(LEADER);
+        sleep(LEASE / 2).await;
+        assert!(!is_lost_with_its_stream(&heard, LEADER));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_stream_of_the_last_message_counts() {
+        let heard = Arc::new(Heard::new(LEASE));
+        heard.forget(LEADER);
+        let [first, second] = [heard.open(), heard.open()];
+        first.note(LEADER);
+        second.note(LEADER);
+        drop(first);
+        assert!(heard.is_recent());
+        drop(second);
+        assert!(!heard.is_recent());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_pre_vote_waits_briefly_for_the_failure_detector() {
-        let heard = Heard::new(LEASE);
+        let heard = Arc::new(Heard::new(LEASE));
         let wait = async || {
             let began = Instant::now();
             heard.await_verdict().await;
             began.elapsed()
         };
-        heard.note();
+        let stream = heard.open();
+        stream.note(LEADER);
         assert_eq!(wait().await, SKEW);
-        for event in [Heard::note, Heard::forget] {
+        let events: [&dyn Fn(); 2] = [&|| stream.note(LEADER), &|| heard.forget(LEADER)];
+        for event in events {
             let happen = async {
                 sleep(SKEW / 2).await;
-                event(&heard);
+                event();
             };
             assert_eq!(tokio::join!(wait(), happen).0, SKEW / 2);
         }

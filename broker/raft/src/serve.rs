@@ -1,6 +1,6 @@
 //! Requests between nodes: handlers of the peer service, and calls to the leader of a group.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -65,8 +65,9 @@ impl RaftGroups {
     }
 
     fn serve_coalesced(self, requests: Messages<proto::RaftRequest>) -> Messages<proto::RaftReply> {
-        let answer = move |request: proto::RaftRequest| {
-            server::coalesced(&request.payload, |group| self.served(request.to, group.get().into()).ok())
+        let mut hearings = BTreeMap::new();
+        let mut answer = move |request: proto::RaftRequest| {
+            server::coalesced(&request.payload, &mut hearings, |group| self.served(request.to, group.get().into()).ok())
         };
         requests.map(move |request| answer(request?)).boxed()
     }

@@ -1,5 +1,6 @@
 //! Answers the Raft requests of other nodes. The node's service calls it after the peer was authenticated.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use tracing::warn;
 
 use super::super::driver::{Snapshot, blocking};
 use super::super::group::{Group, chain};
+use super::super::heard::Hearing;
 use super::super::raft::{Append, DecodeError, SnapshotMeta, Types, Vote, decode, decode_append, encode};
 use super::super::snapshot::{Receiver, meta_of};
 use super::wire::{Coalesced, Confirmed, HeartbeatReply, decode_vote_request, encode_stream_reply};
@@ -55,9 +57,10 @@ pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -
     match request.kind {
         KIND_APPEND => {
             let request = decode_append(&request.payload).map_err(|error| malformed(&error))?;
+            let leader = request.vote.leader_id;
             let response = raft.append_entries(request).await.map_err(|error| stopped(&error))?;
             if !matches!(response, Err(AppendError::HigherVote(_))) {
-                group.heard.note();
+                group.heard.note_call(leader);
             }
             reply(&HeartbeatReply::from(response))
         }
@@ -79,9 +82,10 @@ pub(in super::super) async fn call(group: &Group, request: proto::RaftRequest) -
     }
 }
 
-/// Handles a coalesced heartbeat. `served` returns a group if it runs on this node.
+/// Handles a coalesced heartbeat. `hearings` belong to its stream, and `served` returns a group if it runs on this node.
 pub(in super::super) fn coalesced(
     payload: &[u8],
+    hearings: &mut BTreeMap<GroupId, Hearing>,
     served: impl Fn(GroupId) -> Option<Arc<Group>>,
 ) -> Result<proto::RaftReply, Status> {
     let mut confirmed = Confirmed::new();
@@ -89,7 +93,7 @@ pub(in super::super) fn coalesced(
         if let Some(group) = served(id)
             && group.quiescence.confirm(last)
         {
-            group.heard.note();
+            hearings.entry(id).or_insert_with(|| group.heard.open()).note(last.leader_id);
             confirmed.push(id);
         }
     }
@@ -110,6 +114,7 @@ where
     group.vote().await.map_err(|error| stopped(&error))?;
     let (id, to) = (first.group, first.to);
     let first = decode_append(&first.payload).map_err(|error| malformed(&error))?;
+    let leader = first.vote.leader_id;
     let rest = rest.map(move |request| decode_next(request, id, to)).take_while(|request| ready(request.is_some()));
     let rest = rest.filter_map(ready);
     let has_entries = Arc::new(AtomicBool::new(false));
@@ -120,11 +125,11 @@ where
     let input = futures::stream::iter([first]).chain(rest).inspect(note_entries);
     let output = group.raft.stream_append(input.boxed());
     // Not the group: the state store is closed when nobody uses it, and the stream ends only with its connection.
-    let heard = Arc::clone(&group.heard);
+    let hearing = group.heard.open();
     let answer = move |result: Result<AppendResult<Types>, Fatal<Types>>| {
         let result = result.map_err(|fatal| stopped(&fatal))?;
         if !matches!(result, Err(AppendError::HigherVote(_))) {
-            heard.note();
+            hearing.note(leader);
         }
         reply_with(encode_stream_reply(result))
     };

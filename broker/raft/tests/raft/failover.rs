@@ -1,20 +1,24 @@
 //! Failures of a leader, and of its successor at each step of a transfer. The election timeout is too long to help.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_contract::config::Raft as Timing;
 use covey_contract::proto::RaftRequest;
 use covey_raft::ChangeError;
 use covey_types::NodeId;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{GROUP, TestCluster, command, eventually, quiet};
+use crate::network::{Net, VOTE};
 
 /// Time in which the group has to serve again. It is below the election timeout.
 const LIMIT: Duration = Duration::from_secs(6);
-/// Kind of a request for a vote.
-const VOTE: u32 = 2;
+/// Kind of a Pre-Vote.
+const PRE_VOTE: u32 = 3;
+/// Time in which each of two voters has had all its turns.
+const ALL_TURNS: Duration = Duration::from_secs(1);
 
 /// Three nodes that watch each other, by their roles.
 struct Handover {
@@ -58,6 +62,24 @@ impl Handover {
             () = eventually("the transfer does not proceed", is_reached) => self.cluster.net.cut(self.successor),
         }
         self.demand_a_leader_after(self.term).await;
+    }
+
+    /// Lets both followers lose the leader by this fault, and loses the Pre-Votes of all their turns.
+    async fn spoil_all_turns(&self, fault: impl FnOnce(&Net)) {
+        let net = &self.cluster.net;
+        net.lost_calls.write().extend([(self.successor, self.third), (self.third, self.successor)]);
+        fault(net);
+        sleep(ALL_TURNS).await;
+        net.lost_calls.write().clear();
+    }
+
+    /// Sends node `to` a request of a candidate with the highest id, whose log ends at this index. The lease of `leader` does not count for a vote.
+    async fn forge(&self, kind: u32, to: u64, term: u64, last_index: u64) {
+        let (leader, candidate) = ((self.term, NodeId::new(self.leader)), (term, NodeId::new(9)));
+        let request = ((candidate, false), Some((leader, last_index)), Some((leader, true)));
+        let payload = postcard::to_extend(&request, Vec::new()).unwrap().into();
+        let request = RaftRequest { group: GROUP.get().into(), from: 9, to, kind, payload };
+        self.cluster.cluster(to).serve_raft(request).await.unwrap();
     }
 
     async fn demand_a_leader_after(&self, term: u64) {
@@ -138,12 +160,65 @@ async fn a_candidate_that_returns_follows_the_next_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_a_candidate_of_its_own_term_deposes_campaigns_again() {
     let it = Handover::new().await;
-    let [leader, candidate] = [it.leader, 9].map(|id| (it.term, NodeId::new(id)));
-    // The vote, the last log id, and the leader whose lease does not count.
-    let request = ((candidate, false), Some((leader, u64::MAX)), Some((leader, true)));
-    let payload = postcard::to_extend(&request, Vec::new()).unwrap().into();
-    let request = RaftRequest { group: GROUP.get().into(), from: 9, to: it.leader, kind: VOTE, payload };
-    it.cluster.cluster(it.leader).serve_raft(request).await.unwrap();
+    it.forge(VOTE, it.leader, it.term, u64::MAX).await;
+    it.demand_a_leader_after(it.term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_heard_after_the_end_of_its_pings_is_replaced_when_its_streams_end() {
+    let mut it = Handover::new().await;
+    let pairs = [it.successor, it.third].map(|follower| (follower, it.leader));
+    // The leader then stays suspected for its lease, which is long here.
+    it.spoil_all_turns(|net| net.unwatched.write().extend(pairs)).await;
+    it.cluster.write(GROUP, command(1, 2, 0)).await;
+    it.cluster.converged(GROUP).await;
+    it.cluster.stop(it.leader).await;
+    it.demand_a_leader_after(it.term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_whose_requests_are_lost_campaigns_again() {
+    let it = Handover::new().await;
+    it.cluster.net.lost_votes.store(2, Ordering::Relaxed);
+    it.cluster.net.cut(it.leader);
+    it.demand_a_leader_after(it.term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candidate_that_never_gets_a_vote_raises_the_term_only_a_few_times() {
+    let it = Handover::new().await;
+    it.cluster.net.lost_votes.store(usize::MAX, Ordering::Relaxed);
+    it.cluster.net.cut(it.leader);
+    let raised = || [it.successor, it.third].map(|id| it.cluster.cluster(id).status(GROUP).term - it.term);
+    eventually("nobody campaigns twice", || raised().iter().any(|terms| *terms >= 2)).await;
+    sleep(2 * ALL_TURNS).await;
+    assert!(raised().iter().all(|terms| *terms <= 5), "{:?}", raised());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_gives_its_vote_a_head_start_on_the_next_pre_vote_of_that_candidate() {
+    let it = Handover::new().await;
+    it.spoil_all_turns(|net| net.cut(it.leader)).await;
+    it.forge(VOTE, it.third, it.term + 1, u64::MAX).await;
+    let asked = Instant::now();
+    it.forge(PRE_VOTE, it.third, it.term + 2, u64::MAX).await;
+    assert!(asked.elapsed() >= Duration::from_millis(50), "{:?}", asked.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_campaigns_if_its_candidate_asks_again_with_an_older_log() {
+    let it = Handover::new().await;
+    it.spoil_all_turns(|net| net.cut(it.leader)).await;
+    it.forge(VOTE, it.third, it.term + 1, u64::MAX).await;
+    it.forge(PRE_VOTE, it.third, it.term + 2, 0).await;
+    it.demand_a_leader_after(it.term + 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_whose_turns_are_over_campaigns_if_a_candidate_shows_an_older_log() {
+    let it = Handover::new().await;
+    it.spoil_all_turns(|net| net.cut(it.leader)).await;
+    it.forge(PRE_VOTE, it.third, it.term + 1, 0).await;
     it.demand_a_leader_after(it.term).await;
 }
 

@@ -17,6 +17,9 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tonic::Status;
 
+/// Kind of a request for a vote.
+pub(crate) const VOTE: u32 = 2;
+
 /// Addresses of the nodes, and which of them are isolated.
 #[derive(Default)]
 pub(crate) struct Net {
@@ -35,7 +38,9 @@ pub(crate) struct Net {
     pub(crate) watching: RwLock<BTreeMap<(u64, u64), Arc<()>>>,
     /// Pairs of nodes: the second one gets no Pre-Votes, votes and transfers from the first one.
     pub(crate) lost_calls: RwLock<BTreeSet<(u64, u64)>>,
-    /// Nodes that get no replies to those calls.
+    /// Number of the next requests for a vote that are lost. Pre-Votes are not.
+    pub(crate) lost_votes: AtomicUsize,
+    /// Nodes that get no replies to Pre-Votes, votes and transfers.
     pub(crate) lost_replies: RwLock<BTreeSet<u64>>,
     /// Nodes that take 200 ms for each request with large entries.
     pub(crate) slow: RwLock<BTreeSet<u64>>,
@@ -159,7 +164,13 @@ impl covey_rpc::Service for Service {
     async fn raft(&self, request: proto::RaftRequest) -> Result<proto::RaftReply, Status> {
         let from = request.from;
         self.net.check(from, self.node)?;
-        if self.net.lost_calls.read().contains(&(from, self.node)) {
+        let is_lost_vote = request.kind == VOTE
+            && self
+                .net
+                .lost_votes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+                .is_ok();
+        if is_lost_vote || self.net.lost_calls.read().contains(&(from, self.node)) {
             return Err(Status::unavailable("lost"));
         }
         let reply = self.cluster.serve_raft(request).await?;
