@@ -190,7 +190,7 @@ async fn a_candidate_that_never_gets_a_vote_raises_the_term_only_a_few_times() {
     it.cluster.net.lost_votes.store(usize::MAX, Ordering::Relaxed);
     it.cluster.net.cut(it.leader);
     let raised = || [it.successor, it.third].map(|id| it.cluster.cluster(id).status(GROUP).term - it.term);
-    eventually("nobody campaigns twice", || raised().iter().any(|terms| *terms >= 2)).await;
+    eventually("no voter has started a second election", || raised().iter().any(|terms| *terms >= 2)).await;
     sleep(2 * ALL_TURNS).await;
     assert!(raised().iter().all(|terms| *terms <= 5), "{:?}", raised());
 }
