@@ -23,9 +23,11 @@ const PATIENCE: u8 = 2;
 /// 9 s in all. A durable session gets the same messages at its next connection, so one that is closed before it acknowledges never drains. It
 /// ends before [`PACKET_PATIENCE`], so that slow readers leave before publishers that wait for their room.
 const GRACE: u8 = 5;
-/// Looks in a row at which a large packet may wait for its room. The beginnings of many such packets can fill the budget, and
-/// then none gets room until some have left.
+/// Looks in a row at which a large packet may wait for its room, or a small one for its rest, while the budget is exceeded. The beginnings
+/// of many packets can fill the budget, and then none gets room until some have left.
 const PACKET_PATIENCE: u8 = 20;
+/// Bytes of an unfinished packet that a connection may keep for any time. They are not worth a timer.
+const FREE_INPUT_BYTES: usize = 1 << 10;
 
 /// The part of a connection in the budget of its node.
 #[derive(Debug)]
@@ -39,8 +41,8 @@ pub(super) struct Memory {
     next_look: Option<Instant>,
     /// Looks since the connection has been behind and the budget exceeded, both without a break.
     looks_behind: u8,
-    /// Looks since a large packet has waited for its room.
-    looks_without_room: u8,
+    /// Looks since the next packet has waited for its room or its rest.
+    looks_at_packet: u8,
     /// Part of [`GRACE`] that is left.
     grace: u8,
     /// Bytes that the client has read, or has sent of a large packet, since the first of `looks_behind`.
@@ -56,7 +58,7 @@ impl Memory {
             backlog,
             next_look: None,
             looks_behind: 0,
-            looks_without_room: 0,
+            looks_at_packet: 0,
             grace: GRACE,
             progress: 0,
         }
@@ -64,6 +66,11 @@ impl Memory {
 
     pub(super) fn note_progress(&mut self, bytes: usize) {
         self.progress = self.progress.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+    }
+
+    /// Notes that a packet is complete.
+    pub(super) fn note_packet(&mut self) {
+        self.looks_at_packet = 0;
     }
 
     /// Lets the patience begin again if it is over and the client makes progress.
@@ -128,7 +135,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         // A paused client is not behind, so it would keep the room for as long as its rates make it wait.
         if self.input.needs_room() && !node.is_exceeded() && !self.is_paced() && !self.subscribes_too_fast() {
             self.input.reserve_packet();
-            self.memory.looks_without_room = 0;
+            self.memory.looks_at_packet = 0;
         }
         self.memory
             .charge
@@ -139,7 +146,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             return Err(Close::MemoryLimit.into());
         }
         // The queue of a session grows without a turn while the client acknowledges nothing.
-        let may_fall_behind = self.deliveries.has_unacknowledged() || self.input.reserved() > 0;
+        let may_fall_behind = self.deliveries.has_unacknowledged() || self.input.unfinished() > FREE_INPUT_BYTES;
         // Whatever the budget says now: another thread may exceed it before the connection decides whether to read.
         if self.memory.next_look.is_none() && (is_behind || may_fall_behind || self.depends_on_memory()) {
             self.memory.next_look = Some(Instant::now() + LOOK_EVERY);
@@ -150,7 +157,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Looks at the budget, if that is due.
     ///
     /// # Errors
-    /// Ends a connection that has been behind, or has waited for room, for too long while the budget is exceeded.
+    /// Ends a connection that has been behind, or inside one packet, for too long while the budget is exceeded.
     pub(super) fn look_at_memory(&mut self, now: Instant) -> Result<(), Ending> {
         if self.memory.next_look.take_if(|due| *due <= now).is_none() {
             return Ok(());
@@ -159,11 +166,17 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let count = |looks: u8, counts: bool| if counts && is_exceeded { looks + 1 } else { 0 };
         self.memory.looks_behind = count(self.memory.looks_behind, self.is_behind());
         self.memory.grant_grace();
-        self.memory.looks_without_room = count(self.memory.looks_without_room, self.input.needs_room());
-        if self.memory.looks_behind > PATIENCE || self.memory.looks_without_room > PACKET_PATIENCE {
+        self.memory.looks_at_packet = count(self.memory.looks_at_packet, self.waits_inside_packet());
+        if self.memory.looks_behind > PATIENCE || self.memory.looks_at_packet > PACKET_PATIENCE {
             return Err(Close::MemoryLimit.into());
         }
         Ok(())
+    }
+
+    /// Returns whether a large packet waits for its room, or a small one for its client.
+    fn waits_inside_packet(&self) -> bool {
+        self.input.needs_room()
+            || ((FREE_INPUT_BYTES + 1..ALLOWANCE).contains(&self.input.unfinished()) && self.is_readable())
     }
 
     fn is_behind(&self) -> bool {

@@ -31,6 +31,7 @@ mod denials;
 mod drain;
 mod filters;
 mod flapping;
+mod goodbye;
 mod guard;
 mod handshake;
 mod inbound;
@@ -111,6 +112,7 @@ pub struct Context<N, G> {
     accounts: Arc<Accounts>,
     /// Bounds the log lines about refused sockets.
     refusals: Arc<RefusalLog>,
+    closer: goodbye::Closer,
     /// Ends the connections when the node stops.
     drain: Drain,
 }
@@ -139,6 +141,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
             accounts: Arc::default(),
             refusals: Arc::default(),
+            closer: goodbye::Closer::new(),
             sessions,
             guard,
             observer,
@@ -161,6 +164,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             flapping: self.flapping.clone(),
             accounts: self.accounts.clone(),
             refusals: self.refusals.clone(),
+            closer: self.closer.clone(),
             drain: self.drain.clone(),
             guard,
             limits,
@@ -242,7 +246,7 @@ where
             let handshake::RefusedClient { refusal, output } = *refused;
             context.observer.rejected(refusal.rejected);
             context.refusals.write(None, refusal.rejected, &refusal.detail);
-            wire::say_goodbye(io, output, None).await;
+            context.closer.say_goodbye(io, output, None).await;
         }
         Err(_) => context.observer.rejected(Rejected::InternalError),
     }

@@ -40,7 +40,7 @@ use super::packet_ids::PacketIds;
 use super::quota::Seat;
 use super::replies::{Replies, Reply};
 use super::slots::Slot;
-use super::wire::{Input, Output, Progress, offer, peek_read, progress, say_goodbye};
+use super::wire::{Input, Output, Progress, offer, peek_read, progress};
 use super::{Context, span_of};
 use crate::budget::Backlog;
 use crate::session::{Event, Session, Sessions};
@@ -247,9 +247,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         {
             ending = last;
         }
+        let closer = self.context.closer.clone();
         let (_slot, goodbye) = self.end(ending);
         if let Some((output, committed)) = goodbye {
-            say_goodbye(io, output, committed).await;
+            closer.say_goodbye(io, output, committed).await;
         }
     }
 
@@ -446,6 +447,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             let omitted = self.aliases.as_ref().map_or(0, |aliases| aliases.omitted_bytes(&packet));
             let size = size + omitted;
             self.keep_alive.touch(began);
+            self.memory.note_packet();
             self.context.observer.received(&packet);
             self.count_in_rates(&packet, size, omitted);
             let (handled, is_crowded) = crowding::watch(|| self.on_packet(packet, size, completed));

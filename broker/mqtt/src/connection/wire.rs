@@ -9,23 +9,20 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use covey_codec::packet::PublishRef;
 use covey_codec::{DecodeError, Decoder, EncodeError, Packet, ProtocolVersion, encode, encode_head};
-use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::task::yield_now;
-use tokio::time::{Instant, timeout};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 use super::pace::Request;
 use crate::budget::ALLOWANCE;
 
-/// Bytes of a read into an empty buffer. They go to the stack first, so that waiting for a read allocates nothing.
-const STACK_READ: usize = 8 * 1024;
+/// Bytes of a read into an empty buffer.
+const SHORT_READ: usize = 8 * 1024;
 /// Bytes of a read after an incomplete packet.
-const HEAP_READ: usize = 16 * 1024;
+const LONG_READ: usize = 16 * 1024;
 /// Bytes after which the connection of a client that sends without a pause yields. The runtime would let it do 128 reads.
 const RUN_BYTES: u32 = 256 * 1024;
 /// Bytes as which a smaller packet counts towards [`RUN_BYTES`].
@@ -36,10 +33,6 @@ const FIRST_OUTPUT: usize = 256;
 const HIGH_WATER: usize = 64 * 1024;
 /// Bytes of a payload from which on it is sent from the buffer that all its receivers share, instead of a copy.
 const SHARED_PAYLOAD: usize = 16 * 1024;
-/// Time to send the last packet and for the peer to close.
-const LINGER: Duration = Duration::from_secs(1);
-/// Time for which the close waits for the end of the session, which may take an election.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes that are read before CONNECT is complete or has room in the budget. Most CONNECTs are smaller, also with a token.
 pub(super) const FIRST_READ: usize = 4096;
@@ -92,6 +85,12 @@ impl Input {
         self.bytes.capacity()
     }
 
+    /// Returns the buffered bytes of the next packet if it is incomplete; otherwise 0.
+    pub(super) fn unfinished(&self) -> usize {
+        let buffered = self.bytes.len();
+        if Decoder::announced(&self.bytes).is_some_and(|size| size > buffered) { buffered } else { 0 }
+    }
+
     /// Returns the size of the next packet, if it is incomplete and [`ALLOWANCE`] of it is buffered.
     fn large_packet(&self) -> Option<usize> {
         let buffered = self.bytes.len();
@@ -113,14 +112,14 @@ impl Input {
     pub(super) fn reserve_packet(&mut self) {
         // The decoder may not have seen the size yet.
         let size = self.large_packet().unwrap_or(0).min(self.max_packet_size as usize);
-        self.bytes.reserve((size + HEAP_READ).saturating_sub(self.bytes.len()));
+        self.bytes.reserve((size + LONG_READ).saturating_sub(self.bytes.len()));
     }
 
-    /// Returns the next packet if it is a request that is not too large, and all of it or [`STACK_READ`] is buffered. A header alone
+    /// Returns the next packet if it is a request that is not too large, and all of it or [`SHORT_READ`] is buffered. A header alone
     /// would cost its sender nothing.
     pub(super) fn next_request(&self) -> Option<Request> {
         let has_begun =
-            |size: &usize| *size <= self.max_packet_size as usize && self.bytes.len() >= STACK_READ.min(*size);
+            |size: &usize| *size <= self.max_packet_size as usize && self.bytes.len() >= SHORT_READ.min(*size);
         if self.is_subscription_next() {
             return Decoder::announced(&self.bytes).filter(has_begun).map(Request::Subscription);
         }
@@ -151,9 +150,10 @@ impl Input {
         if packet.is_some() {
             self.extend_run(RUN_BYTES_OF_PACKET.saturating_sub(size));
         }
+        let awaits_rest = packet.is_none() && self.bytes.len() < ALLOWANCE && self.limit == usize::MAX;
         if self.bytes.is_empty() {
             self.bytes = BytesMut::new();
-        } else if size > ALLOWANCE {
+        } else if size > ALLOWANCE || awaits_rest {
             // One byte of the next packet would keep the whole buffer.
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
@@ -178,14 +178,15 @@ impl Input {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         let room = self.limit.saturating_sub(self.bytes.len());
-        if self.bytes.is_empty() {
-            let mut space = [MaybeUninit::uninit(); STACK_READ];
-            let mut read = ReadBuf::uninit(space.get_mut(..room.min(STACK_READ)).unwrap_or_default());
+        let room = room.min(if self.bytes.is_empty() { SHORT_READ } else { LONG_READ });
+        // The bytes go to the stack first, so that waiting for them allocates nothing.
+        if self.bytes.len() < ALLOWANCE {
+            let mut space = [MaybeUninit::uninit(); LONG_READ];
+            let mut read = ReadBuf::uninit(space.get_mut(..room).unwrap_or_default());
             ready!(Pin::new(io).poll_read(cx, &mut read))?;
             self.bytes.extend_from_slice(read.filled());
             return Poll::Ready(Ok(read.filled().len()));
         }
-        let room = room.min(HEAP_READ);
         self.bytes.reserve(room);
         pin!(io.read_buf(&mut (&mut self.bytes).limit(room))).poll(cx)
     }
@@ -354,7 +355,11 @@ impl Output {
     }
 
     /// Writes as much as the stream accepts. Ready when everything is written and flushed.
-    fn poll_write<IO: AsyncWrite + Unpin>(&mut self, io: &mut IO, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(super) fn poll_write<IO: AsyncWrite + Unpin>(
+        &mut self,
+        io: &mut IO,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         while let Some(front) = self.front() {
             match Pin::new(&mut *io).poll_write(cx, front.chunk()) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -463,38 +468,4 @@ pub(super) async fn peek_open<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut In
         Some(Progress::Ended | Progress::Written) => None,
         None => Some(0),
     }
-}
-
-/// Writes the remaining bytes, closes the writing side and reads until the peer closes, for at most [`LINGER`]. Closing
-/// a socket with unread bytes would reset the connection, and the peer would lose the last packet.
-///
-/// Waits for `ended` first, for at most [`END_TIMEOUT`]. A peer that has sent a WebSocket close frame or closed its writing
-/// side may still wait for the close, so the end of its stream does not shorten that wait.
-pub(super) async fn say_goodbye<IO: AsyncRead + AsyncWrite + Unpin>(
-    mut io: IO,
-    mut output: Output,
-    ended: Option<BoxFuture<'static, ()>>,
-) {
-    if let Some(ended) = ended {
-        timeout(END_TIMEOUT, ended).await.ok();
-    }
-    let farewell = async {
-        poll_fn(|cx| output.poll_write(&mut io, cx)).await?;
-        io.shutdown().await?;
-        read_to_end(&mut io).await
-    };
-    // Errors no longer matter: the connection has ended.
-    drop(timeout(LINGER, farewell).await);
-}
-
-/// Discards what the peer sends until it closes.
-async fn read_to_end<IO: AsyncRead + Unpin>(io: &mut IO) -> io::Result<()> {
-    // On the heap: the task of every connection has room for its largest state.
-    let mut rest = vec![0; 512];
-    while io.read(&mut rest).await? > 0 {
-        rest.resize(HEAP_READ, 0);
-        // The peer may have megabytes on their way.
-        yield_now().await;
-    }
-    Ok(())
 }

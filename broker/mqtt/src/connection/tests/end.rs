@@ -6,6 +6,8 @@ use std::time::Duration;
 use covey_codec::packet::{Auth, AuthProperties, Connect, Disconnect, DisconnectProperties, Publish};
 use covey_codec::{Packet, QoS, ReasonCode};
 use covey_contract::config::Rates;
+use futures::future::join_all;
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, connect, publish, text};
@@ -379,4 +381,21 @@ async fn a_connection_is_busy_while_it_reads_the_rest_after_a_failed_write_3_14_
     drop(client);
     bench.all_over().await;
     assert!(bench.fake.backlog.is_busy());
+}
+
+/// Sends up to 64 MiB that begin with a malformed packet. Returns the MiB that the broker has taken.
+async fn taken_after_the_end(bench: &Bench) -> usize {
+    let (mut stream, mebibyte) = (bench.stream(64 << 10), vec![0; 1 << 20]);
+    let mut taken = 0;
+    while taken < 64 && stream.write_all(&mebibyte).await.is_ok() {
+        taken += 1;
+    }
+    taken
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connections_that_are_closing_share_one_rate_for_what_they_discard() {
+    let bench = Bench::new();
+    let taken: usize = join_all((0..4).map(|_| taken_after_the_end(&bench))).await.into_iter().sum();
+    assert!((40..=48).contains(&taken), "{taken} MiB: 32 at once, and 16 in the second until the close");
 }

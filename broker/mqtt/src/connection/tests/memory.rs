@@ -122,6 +122,40 @@ async fn a_client_that_does_not_finish_a_large_packet_is_closed_only_above_the_b
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_beginning_of_a_small_packet_is_charged_with_its_bytes_alone() {
+    let bench = bench();
+    let (mut client, packet) = (bench.connect(V5).await, encoded(&message(1, 16_000)));
+    for (from, to) in [(0, 1), (1, 2), (2, 9000), (9000, 16_000)] {
+        client.send_bytes(&packet[from..to]).await;
+        sleep(SECOND).await;
+        assert!((to..to + 16).contains(&used(&bench)), "{} for {to}", used(&bench));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_does_not_finish_a_small_packet_is_closed_after_ten_seconds_above_the_budget() {
+    let bench = bench();
+    let mut client = bench.connect(V5).await;
+    client.send_bytes(&encoded(&message(1, 16_000))[..2000]).await;
+    client.expect_silence(60 * SECOND).await;
+    let _others = others(&bench, 1);
+    let waited = client.expect_end(ReasonCode::QuotaExceeded).await;
+    assert!((10 * SECOND..=11 * SECOND).contains(&waited), "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_always_inside_a_packet_but_finishes_each_stays_above_twice_the_budget() {
+    let bench = bench();
+    let (mut client, _others, packet) = (bench.connect(V5).await, others(&bench, 2), encoded(&message(1, 5000)));
+    client.send_bytes(&packet[..2000]).await;
+    for _ in 0..10 {
+        sleep(5 * SECOND).await;
+        client.send_bytes(&[&packet[2000..], &packet[..2000]].concat()).await;
+        client.expect_ack(Packet::PubAck, 1, ReasonCode::Success).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_keeps_uploading_finishes_its_packet_above_the_budget() {
     let bench = bench();
     let (mut client, mut packet) = (bench.connect(V5).await, encoded(&message(1, 2 * LARGE)));
