@@ -227,7 +227,7 @@ async fn a_shard_without_a_majority_raises_an_alert_while_three_of_five_brokers_
 
 /// Returns whether each shard has a leader, and replicas on exactly the three brokers in a row that begin at its number.
 /// The number of replicas alone is the same while the first three brokers have them all.
-async fn shards_are_spread(local: &Local) -> Option<bool> {
+pub(crate) async fn shards_are_spread(local: &Local) -> Option<bool> {
     let brokers = local.addresses().len();
     for ordinal in 0..brokers {
         let page = local.metrics(ordinal).await.ok()?;
