@@ -618,6 +618,25 @@ groups:
       summary: >-
         Broker {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
         is short of CPU
+  - alert: MqttMemoryNearWatermark
+    expr: >-
+      mqtt_broker_memory_anonymous_bytes / (mqtt_broker_memory_watermark_bytes > 0) >
+      0.9
+    for: 1m
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: "{{ $labels.pod }} is at {{ $value | humanizePercentage }} of its watermark; above 0.9 (as a ratio) the cluster may refuse new sessions, subscriptions, wills and retained messages."
+      runbook_url: >-
+        https://github.com/covey-io/covey/blob/main/docs/runbook/MqttMemoryNearWatermark.md
+      summary: >-
+        Broker {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }}
+        is near its memory watermark
   - alert: MqttNodeMemoryHigh
     expr: mqtt_broker_memory_used_bytes / (mqtt_broker_memory_limit_bytes > 0) > 0.85
     for: 5m

@@ -18,5 +18,6 @@ mod run;
 pub mod sampling;
 mod sys;
 mod volume;
+mod watermark;
 
 pub use run::{Error, Options, ordinal_of, run};

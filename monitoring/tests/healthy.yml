@@ -25,6 +25,8 @@ tests:
   - {series: 'mqtt_broker_cpu_limit_cores{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '1x480'}
   - {series: 'mqtt_broker_memory_used_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '300x480'}
   - {series: 'mqtt_broker_memory_limit_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '1000x480'}
+  - {series: 'mqtt_broker_memory_anonymous_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '250x480'}
+  - {series: 'mqtt_broker_memory_watermark_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '625x480'}
   - {series: 'process_open_fds{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '400x480'}
   - {series: 'process_max_fds{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '1000x480'}
   - {series: 'mqtt_broker_storage_free_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '800-0.05x480'}
@@ -113,6 +115,8 @@ tests:
   - {series: 'mqtt_broker_cpu_limit_cores{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '1x480'}
   - {series: 'mqtt_broker_memory_used_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '300x480'}
   - {series: 'mqtt_broker_memory_limit_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '1000x480'}
+  - {series: 'mqtt_broker_memory_anonymous_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '250x480'}
+  - {series: 'mqtt_broker_memory_watermark_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '625x480'}
   - {series: 'process_open_fds{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '400x480'}
   - {series: 'process_max_fds{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '1000x480'}
   - {series: 'mqtt_broker_storage_free_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '800-0.05x480'}
@@ -200,6 +204,8 @@ tests:
   - {series: 'mqtt_broker_cpu_limit_cores{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '1x480'}
   - {series: 'mqtt_broker_memory_used_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '300x480'}
   - {series: 'mqtt_broker_memory_limit_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '1000x480'}
+  - {series: 'mqtt_broker_memory_anonymous_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '250x480'}
+  - {series: 'mqtt_broker_memory_watermark_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '625x480'}
   - {series: 'process_open_fds{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '400x480'}
   - {series: 'process_max_fds{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '1000x480'}
   - {series: 'mqtt_broker_storage_free_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '800-0.05x480'}

@@ -39,9 +39,9 @@ pub struct Budget(Arc<Counter>);
 
 #[derive(Debug)]
 struct Counter {
-    limit: usize,
+    limit: AtomicUsize,
     used: AtomicUsize,
-    /// Notified when `used` falls to the limit.
+    /// Notified when `used` falls to the limit, and when the limit changes.
     relieved: Notify,
 }
 
@@ -67,12 +67,18 @@ impl AsRef<[u8]> for Charged {
 impl Budget {
     /// Returns an unused budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Counter { limit, used: AtomicUsize::new(0), relieved: Notify::new() }))
+        Self(Arc::new(Counter { limit: AtomicUsize::new(limit), used: AtomicUsize::new(0), relieved: Notify::new() }))
     }
 
     /// Returns the limit in bytes.
     pub fn limit(&self) -> usize {
-        self.0.limit
+        self.0.limit.load(Relaxed)
+    }
+
+    /// Changes the limit, in bytes. What is charged stays.
+    pub fn set_limit(&self, limit: usize) {
+        self.0.limit.store(limit, Relaxed);
+        self.0.relieved.notify_waiters();
     }
 
     /// Returns the bytes that are charged.
@@ -82,17 +88,17 @@ impl Budget {
 
     /// Returns the percentage of the limit that is charged.
     pub fn percent_used(&self) -> usize {
-        self.used() / (self.0.limit / 100).max(1)
+        self.used() / (self.limit() / 100).max(1)
     }
 
     /// Returns whether more than the limit is charged.
     pub fn is_exceeded(&self) -> bool {
-        self.used() > self.0.limit
+        self.used() > self.limit()
     }
 
     /// Returns whether more than twice the limit is charged.
     pub fn is_exhausted(&self) -> bool {
-        self.used() > self.0.limit.saturating_mul(2)
+        self.used() > self.limit().saturating_mul(2)
     }
 
     /// Waits until the budget is not exceeded.
@@ -130,8 +136,8 @@ impl Budget {
     }
 
     fn release(&self, bytes: usize) {
-        let before = self.0.used.fetch_sub(bytes, Relaxed);
-        if before > self.0.limit && before - bytes <= self.0.limit {
+        let (before, limit) = (self.0.used.fetch_sub(bytes, Relaxed), self.limit());
+        if before > limit && before - bytes <= limit {
             self.0.relieved.notify_waiters();
         }
     }
@@ -266,7 +272,7 @@ impl Backlog {
     /// budget, and bursts leave half of it to others.
     pub fn has_room_for_burst(&self) -> bool {
         let node = self.node();
-        self.bytes() <= node.0.limit / 8 && node.used() <= node.0.limit / 2
+        self.bytes() <= node.limit() / 8 && node.used() <= node.limit() / 2
     }
 
     /// Takes room for a QoS 0 message. Without room it is dropped.
@@ -317,7 +323,7 @@ impl Backlog {
     /// connections can fill the budget too.
     fn lags(&self, waiting: usize) -> bool {
         let node = self.node();
-        (waiting > LAG_BYTES || (waiting > 0 && node.used() > node.0.limit / 4)) && !self.0.is_blocked.load(Relaxed)
+        (waiting > LAG_BYTES || (waiting > 0 && node.used() > node.limit() / 4)) && !self.0.is_blocked.load(Relaxed)
     }
 
     fn take(&self, bytes: usize, is_qos0: bool) -> Room {
@@ -385,6 +391,17 @@ mod tests {
         second.set(1);
         assert!(relieved.as_mut().now_or_never().is_none());
         drop(first);
+        assert!(relieved.now_or_never().is_some());
+    }
+
+    #[test]
+    fn waiters_go_on_when_the_limit_is_raised() {
+        let budget = Budget::new(10);
+        let _charge = budget.charge(5);
+        budget.set_limit(4);
+        let mut relieved = Box::pin(budget.relieved());
+        assert!(relieved.as_mut().now_or_never().is_none());
+        budget.set_limit(10);
         assert!(relieved.now_or_never().is_some());
     }
 

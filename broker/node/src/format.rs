@@ -173,7 +173,8 @@ fn grant(sequence: u64, verdict: Verdict) -> Grant {
 }
 
 fn usage() -> Usage {
-    Usage([(ShardId::new(300), ShardUsage { index_bytes: 1061, is_full: true })].into())
+    let shards = [(ShardId::new(300), ShardUsage { index_bytes: 1061, is_full: true })].into();
+    Usage { shards, has_pressure: false }
 }
 
 #[test]
@@ -185,6 +186,15 @@ fn a_version_without_usage_reads_the_frames_of_leases() {
     assert_eq!(crate::frame::decode::<(u64, Verdict)>(&grant).unwrap(), (1035, Verdict::Refused));
 }
 
+#[test]
+fn a_version_without_memory_pressure_reads_the_rest_of_the_usage() {
+    for usage in [Usage::default(), usage()] {
+        let grant = Grant { usage: Usage { has_pressure: true, ..usage.clone() }, ..grant(1035, Verdict::Refused) };
+        let fields = crate::frame::decode(&crate::frame::encode(&grant)).ok();
+        assert_eq!(fields, Some((1035_u64, Verdict::Refused, usage.shards)));
+    }
+}
+
 fn leases(samples: &mut Samples) {
     samples.add("Renewal", &renewal(Usage::default()));
     samples.add("Renewal.usage", &renewal(usage()));
@@ -193,6 +203,8 @@ fn leases(samples: &mut Samples) {
     samples.add("Grant.Refused", &grant(1035, Verdict::Refused));
     samples.add("Grant.Ended", &grant(1036, Verdict::Ended));
     samples.add("Grant.usage", &Grant { usage: usage(), ..grant(1035, Verdict::Refused) });
+    let usage = Usage { has_pressure: true, ..Usage::default() };
+    samples.add("Grant.pressure", &Grant { usage, ..grant(1035, Verdict::Refused) });
     samples.add("Report", &Report { can_lead: true, reaches: vec![NODE], level: 3, cluster_level: 2 });
 }
 

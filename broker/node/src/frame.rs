@@ -5,8 +5,8 @@ use std::any::type_name;
 
 use covey_contract::log_limited;
 use covey_contract::proto::Frame;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 use tonic::{Code, Status};
 
 /// Encodes a value into a frame.
@@ -40,6 +40,15 @@ pub(crate) fn receive<T: DeserializeOwned>(item: Result<Frame, Status>) -> Resul
         );
     }
     decode(&item?)
+}
+
+/// Reads the last field of a frame, which is left out if it has its default. Earlier versions never write it, and ignore its bytes.
+#[expect(clippy::unnecessary_wraps, reason = "serde prescribes the signature")]
+pub(crate) fn trailing<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    // serde does not tell the end of the input from other errors.
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 #[cfg(test)]

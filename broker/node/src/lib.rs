@@ -28,6 +28,7 @@ mod memory_use;
 mod network;
 mod node;
 mod observer;
+mod pressure;
 mod publish;
 mod server;
 mod session;

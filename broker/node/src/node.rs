@@ -17,6 +17,7 @@ use tracing::{debug, info};
 use crate::lease::{Lease, Request};
 use crate::membership::{FormatLevel, Roster, has_replica, preferring, voters_of};
 use crate::network::Network;
+use crate::pressure::TRANSIENT_DIVISOR;
 use crate::publish::{Attempt, Fill, RetainedMessages, Router, message};
 use crate::session::{NodeSessions, Surveyed};
 use crate::shard::Memory;
@@ -159,9 +160,21 @@ impl Node {
         self.usage.set_shortfall(bytes);
     }
 
+    /// Sets whether the process is above its memory watermark (docs/adr/0081-memory-watermark.md).
+    ///
+    /// While it is, durable sessions, their subscriptions, wills and retained messages stop growing, and transient subscriptions have a
+    /// quarter of their limit. The other nodes follow about a second later. The connections of this node have a quarter of their budget.
+    pub fn set_memory_pressure(&self, is_high: bool) {
+        self.usage.pressure.set_here(is_high);
+        let (whole, packet) = (self.config.mqtt.max_buffered_bytes, u64::from(self.config.mqtt.max_packet_size));
+        // A queued message that exhausted the budget by itself would close its subscriber at each connection.
+        let budget = if is_high { (whole / TRANSIENT_DIVISOR).max(packet).min(whole) } else { whole };
+        self.sessions.budget().set_limit(usize::try_from(budget).unwrap_or(usize::MAX));
+    }
+
     /// Returns the bytes that the connections of this node hold.
     pub fn buffered_bytes(&self) -> usize {
-        self.sessions.buffered_bytes()
+        self.sessions.budget().used()
     }
 
     /// Returns the memory of this node for the state of its shards.

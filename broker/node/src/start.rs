@@ -32,6 +32,7 @@ use crate::membership::{FormatLevel, Identity, Membership};
 use crate::network::Network;
 use crate::node::Node;
 use crate::observer::Observer;
+use crate::pressure::MemoryPressure;
 use crate::publish::read_index::Rounds;
 use crate::publish::{Broadcasts, Job, RetainedMessages, Router, WillJudge, WillPublisher};
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered, WillWait};
@@ -81,6 +82,8 @@ struct States {
     retained: Arc<RetainedReplica>,
     /// By shard number.
     shards: Vec<Arc<ShardReplica>>,
+    /// Stops their growth.
+    pressure: MemoryPressure,
 }
 
 /// Inputs of the task of a shard's leader.
@@ -156,15 +159,16 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
 /// Returns the empty states of all groups, and both ends of the leaders' inputs.
 fn applied_states(config: &Config) -> (States, Vec<mpsc::UnboundedSender<Inbound>>, Vec<LeaderInputs>) {
     let (mut shards, mut leaders, mut inputs) = (Vec::new(), Vec::new(), Vec::new());
+    let pressure = MemoryPressure::default();
     for _ in ShardId::all(config.cluster.shards) {
-        let (state, effects) = ShardReplica::new();
+        let (state, effects) = ShardReplica::new(&pressure);
         let (leader, inbound) = mpsc::unbounded_channel();
         shards.push(state);
         leaders.push(leader);
         inputs.push(LeaderInputs { effects, inbound });
     }
-    let retained = RetainedReplica::new(config.mqtt.max_retained_bytes);
-    (States { meta: MetaReplica::new(), retained, shards }, leaders, inputs)
+    let retained = RetainedReplica::new(config.mqtt.max_retained_bytes, &pressure);
+    (States { meta: MetaReplica::new(), retained, shards, pressure }, leaders, inputs)
 }
 
 /// Returns the state machine of each group.
@@ -224,7 +228,7 @@ impl Parts {
     }
 
     fn build(self, pool: Pool) -> Arc<Node> {
-        let filters = Filters::new(self.config.mqtt.max_buffered_bytes);
+        let filters = Filters::new(self.config.mqtt.max_buffered_bytes, self.states.pressure.clone());
         let budget = Budget::new(usize::try_from(self.config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
         let registry = Registry::new(filters.clone(), self.retained.clone(), self.observer.clone(), budget.clone());
         let (sessions, counter) = (registry.clone(), self.observer.clone());
@@ -233,7 +237,7 @@ impl Parts {
         let router = self.router(registry.clone());
         let (lease, handoff) = (router.lease.clone(), self.handoff(&router, incoming.clone(), filters.clone(), pool));
         let Self { config, id, raft, states, format_level, retained, network, observer, tasks } = self;
-        let usage = ClusterUsage::new(raft.clone(), states.meta.clone(), states.shards.clone());
+        let usage = ClusterUsage::new(raft.clone(), states.meta.clone(), states.shards.clone(), states.pressure);
         let sessions = NodeSessions::new(SessionContext {
             node: id,
             config: config.clone(),

@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use super::channel::tell;
 use super::clock;
 use super::membership::{FormatLevel, Roster};
+use super::pressure::{Baseline, MemoryPressure};
 
 /// Writes rows of `covey-core` into the runtime's batch.
 struct RowsAdapter<'a>(&'a mut Rows);
@@ -59,11 +60,32 @@ fn unreadable(error: impl std::error::Error + Send + Sync + 'static) -> StoreErr
     StoreError::Decode(Box::new(error))
 }
 
+/// What a shard held when memory became short.
+#[derive(Debug)]
+pub(super) struct ShardBaselines {
+    pub sessions: Baseline,
+    pub subscriptions: Baseline,
+    pub wills: Baseline,
+    /// Of the larger kind of exactly-once keys.
+    pub keys: Baseline,
+}
+
+impl ShardBaselines {
+    /// A leader checks sessions, wills and keys against a state that lacks the entries in flight, so it can overshoot their caps.
+    fn follow(&self, state: &shard::ShardState, is_led: bool) {
+        self.sessions.follow(state.session_bytes(), is_led);
+        self.subscriptions.follow(state.subscription_bytes(), is_led);
+        self.wills.follow(state.will_bytes(), is_led);
+        self.keys.follow(state.key_bytes(), is_led);
+    }
+}
+
 /// State of a shard, shared by the group, which applies entries, and the leader, which delivers.
 #[derive(Debug)]
 pub(super) struct ShardReplica {
     /// The state machine.
     pub state: Mutex<shard::ShardState>,
+    pub baselines: ShardBaselines,
     /// Bytes of the index of its queues, for readers that must not wait for the state.
     index_bytes: AtomicU64,
     /// True while this node acts as the shard's leader. Only a leader uses effects, so a follower drops them and saves a wake-up.
@@ -74,10 +96,12 @@ pub(super) struct ShardReplica {
 
 impl ShardReplica {
     /// Returns an empty shard and the receiver of its effects.
-    pub(super) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Vec<Effect>>) {
+    pub(super) fn new(pressure: &MemoryPressure) -> (Arc<Self>, mpsc::UnboundedReceiver<Vec<Effect>>) {
         let (effects, receiver) = mpsc::unbounded_channel();
         let (state, index_bytes, is_led) = Default::default();
-        (Arc::new(Self { state, index_bytes, is_led, effects }), receiver)
+        let [sessions, subscriptions, wills, keys] = [pressure; 4].map(Baseline::new);
+        let baselines = ShardBaselines { sessions, subscriptions, wills, keys };
+        (Arc::new(Self { state, baselines, index_bytes, is_led, effects }), receiver)
     }
 
     /// Turns effects on or off. A leader that turns them on and then reads the state gets the effects of all later entries.
@@ -132,6 +156,7 @@ impl StateMachine for ShardMachine {
         let effects = {
             let mut state = self.replica.state.lock();
             self.replica.index_bytes.store(state.index_bytes(), Ordering::Relaxed);
+            self.replica.baselines.follow(&state, self.replica.is_led());
             self.format_level.raise_to(state.format_level());
             state.take_effects()
         };
@@ -257,14 +282,15 @@ pub(super) struct RetainedReplica {
     pub state: RwLock<retained::RetainedState>,
     /// Most bytes of retained messages by the configuration of this node, for the entries that it proposes.
     pub limit: u64,
+    pub baseline: Baseline,
     /// Group time (milliseconds), and the boot-time clock since which it runs; `None` while it stands still.
     clock: Mutex<(u64, Option<Duration>)>,
 }
 
 impl RetainedReplica {
-    pub(super) fn new(limit: u64) -> Arc<Self> {
-        let clock = Mutex::new((0, None));
-        Arc::new(Self { state: RwLock::new(retained::RetainedState::new(limit)), limit, clock })
+    pub(super) fn new(limit: u64, pressure: &MemoryPressure) -> Arc<Self> {
+        let (baseline, clock) = (Baseline::new(pressure), Mutex::new((0, None)));
+        Arc::new(Self { state: RwLock::new(retained::RetainedState::new(limit)), limit, baseline, clock })
     }
 
     /// Returns group time now, in milliseconds: that of the last applied entry plus the time since then.
@@ -303,6 +329,7 @@ impl StateMachine for RetainedMachine {
         let mut state = self.0.state.write();
         let outcomes = state.apply(index, entry, &mut RowsAdapter(rows));
         self.0.follow(state.time(), state.can_expire());
+        self.0.baseline.follow(state.bytes(), false);
         Ok(covey_core::encode(&outcomes).into())
     }
 
@@ -315,6 +342,7 @@ impl StateMachine for RetainedMachine {
     fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
         let state = restore(rows, |rows| retained::RetainedState::restore(self.0.limit, rows))?;
         self.0.follow(state.time(), state.can_expire());
+        self.0.baseline.follow(state.bytes(), false);
         replace(self.0.state.write(), state);
         Ok(())
     }
@@ -325,7 +353,7 @@ mod tests {
     use super::*;
 
     fn shard_machine() -> ShardMachine {
-        ShardMachine::new(ShardReplica::new().0, FormatLevel::default())
+        ShardMachine::new(ShardReplica::new(&MemoryPressure::default()).0, FormatLevel::default())
     }
 
     #[test]
@@ -357,7 +385,7 @@ mod tests {
     /// A node that was away proposes with the time of the last entry that it knows.
     #[test]
     fn group_time_follows_the_entries_and_runs_on_between_them() {
-        let replica = RetainedReplica::new(0);
+        let replica = RetainedReplica::new(0, &MemoryPressure::default());
         replica.follow(5000, true);
         assert!((5000..6000).contains(&replica.time()));
         replica.follow(4950, true);
@@ -368,7 +396,7 @@ mod tests {
 
     #[test]
     fn slow_commits_do_not_set_group_time_back() {
-        let replica = RetainedReplica::new(0);
+        let replica = RetainedReplica::new(0, &MemoryPressure::default());
         replica.follow(5000, true);
         for _ in 0..10 {
             replica.follow(replica.time() - 400, true);
@@ -378,14 +406,14 @@ mod tests {
 
     #[test]
     fn a_node_whose_clock_is_an_hour_ahead_does_not_let_messages_expire_an_hour_early() {
-        let replica = RetainedReplica::new(0);
+        let replica = RetainedReplica::new(0, &MemoryPressure::default());
         replica.follow(3_600_000, true);
         assert_eq!(replica.time_for_entry(), MAX_ADVANCE);
     }
 
     #[test]
     fn group_time_runs_only_while_a_message_can_expire() {
-        let replica = RetainedReplica::new(1 << 20);
+        let replica = RetainedReplica::new(1 << 20, &MemoryPressure::default());
         let (node, epoch, topic) = (NodeId::new(1), covey_types::NodeEpoch::new(1), "a");
         for (number, expiry) in [(1, None), (2, Some(3600)), (3, None)] {
             let (qos, body) = (covey_codec::QoS::AtLeastOnce, Bytes::from_static(b"body"));
@@ -416,7 +444,7 @@ mod tests {
         let machines: [Box<dyn StateMachine>; 3] = [
             Box::new(shard_machine()),
             Box::new(MetaMachine::new(MetaReplica::new(), || ())),
-            Box::new(RetainedMachine(RetainedReplica::new(1 << 20))),
+            Box::new(RetainedMachine(RetainedReplica::new(1 << 20, &MemoryPressure::default()))),
         ];
         for mut machine in machines {
             let mut rows = Rows::new();

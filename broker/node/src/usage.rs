@@ -23,7 +23,9 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use crate::clock;
+use crate::frame::trailing;
 use crate::membership::has_replica;
+use crate::pressure::MemoryPressure;
 use crate::state::{MetaReplica, ShardReplica};
 
 /// Bytes of the reserve of a volume that the wills which one node publishes may take.
@@ -40,32 +42,41 @@ pub(crate) struct ShardUsage {
     pub(crate) is_full: bool,
 }
 
-/// Usage by shard. A shard that is missing takes nothing.
+/// Usage of one node, or the highest of several.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Usage(pub(crate) BTreeMap<ShardId, ShardUsage>);
+pub(crate) struct Usage {
+    /// A shard that is missing takes nothing.
+    pub(crate) shards: BTreeMap<ShardId, ShardUsage>,
+    /// The process is above its memory watermark.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "trailing")]
+    pub(crate) has_pressure: bool,
+}
 
 impl Usage {
     /// Returns the highest usage that is reported for each shard.
     pub(crate) fn highest<'a>(reports: impl Iterator<Item = &'a Self>) -> Self {
         let mut merged = Self::default();
-        for (shard, reported) in reports.flat_map(|report| &report.0) {
-            let highest = merged.0.entry(*shard).or_default();
-            highest.index_bytes = highest.index_bytes.max(reported.index_bytes);
-            highest.is_full |= reported.is_full;
+        for report in reports {
+            merged.has_pressure |= report.has_pressure;
+            for (shard, reported) in &report.shards {
+                let highest = merged.shards.entry(*shard).or_default();
+                highest.index_bytes = highest.index_bytes.max(reported.index_bytes);
+                highest.is_full |= reported.is_full;
+            }
         }
         merged
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.shards.is_empty() && !self.has_pressure
     }
 
     fn of(&self, shard: ShardId) -> ShardUsage {
-        self.0.get(&shard).copied().unwrap_or_default()
+        self.shards.get(&shard).copied().unwrap_or_default()
     }
 
     fn full_shards(&self) -> Vec<u16> {
-        self.0.iter().filter(|(_, usage)| usage.is_full).map(|(shard, _)| shard.get()).collect()
+        self.shards.iter().filter(|(_, usage)| usage.is_full).map(|(shard, _)| shard.get()).collect()
     }
 }
 
@@ -91,7 +102,7 @@ impl Cause {
     }
 }
 
-/// The state of this node's volume, and the usage that the other nodes have reported.
+/// The state of this node's volume and memory, and the usage that the other nodes have reported.
 #[derive(Debug)]
 pub(crate) struct ClusterUsage {
     raft: RaftGroups,
@@ -107,12 +118,18 @@ pub(crate) struct ClusterUsage {
     has_full_shard: AtomicBool,
     /// Bytes of the wills that were to be queued since space is short.
     will_bytes: AtomicU64,
+    pub(crate) pressure: MemoryPressure,
 }
 
 impl ClusterUsage {
-    pub(crate) fn new(raft: RaftGroups, meta: Arc<MetaReplica>, replicas: Vec<Arc<ShardReplica>>) -> Arc<Self> {
+    pub(crate) fn new(
+        raft: RaftGroups,
+        meta: Arc<MetaReplica>,
+        replicas: Vec<Arc<ShardReplica>>,
+        pressure: MemoryPressure,
+    ) -> Arc<Self> {
         let (is_nearly_full, cause, others, has_full_shard, will_bytes) = Default::default();
-        Arc::new(Self { raft, meta, replicas, is_nearly_full, cause, others, has_full_shard, will_bytes })
+        Arc::new(Self { raft, meta, replicas, is_nearly_full, cause, others, has_full_shard, will_bytes, pressure })
     }
 
     /// Sets the bytes by which the free space of this node's volume is below the reserve. Locks each shard in turn unless that is 0.
@@ -136,11 +153,13 @@ impl ClusterUsage {
             (shard, ShardUsage { index_bytes, is_full: roster.as_ref().is_some_and(is_held) })
         };
         let shards = (0..).map(ShardId::new).zip(&self.replicas).map(of_shard);
-        Usage(shards.filter(|(_, usage)| *usage != ShardUsage::default()).collect())
+        let shards = shards.filter(|(_, usage)| *usage != ShardUsage::default()).collect();
+        Usage { shards, has_pressure: self.pressure.is_here() }
     }
 
     /// Takes in the usage of the other nodes.
     pub(crate) fn on_grant(&self, others: Usage) {
+        self.pressure.on_grant(others.has_pressure);
         let shards = others.full_shards();
         let former = std::mem::replace(&mut *self.others.write(), others).full_shards();
         self.has_full_shard.store(!shards.is_empty(), Ordering::Relaxed);

@@ -26,6 +26,10 @@ pub struct Node {
     pub event_loop_lag: Histogram,
     /// Panics of any task or thread.
     pub task_panics: IntCounter,
+    /// Resident memory that no file backs.
+    pub memory_anonymous_bytes: IntGauge,
+    /// Bytes of it above which the node lowers its limits.
+    pub memory_watermark_bytes: IntGauge,
     /// Seconds since the Unix epoch, by listener.
     certificate_expiry: IntGaugeVec,
     /// 1 or 0, by listener.
@@ -48,6 +52,12 @@ impl Node {
                 &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0],
             )?,
             task_panics: make.counter("task_panics_total", "Panics of tasks and threads.")?,
+            memory_anonymous_bytes: make
+                .gauge("memory_anonymous_bytes", "Bytes of resident memory that no file backs.")?,
+            memory_watermark_bytes: make.gauge(
+                "memory_watermark_bytes",
+                "Bytes of anonymous memory above which the broker lowers its limits.",
+            )?,
             certificate_unusable: make.gauge_vec(
                 "tls_certificate_unusable",
                 "1 while the TLS files of a listener are missing or not valid, else 0.",

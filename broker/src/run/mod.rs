@@ -46,6 +46,7 @@ use crate::recovery;
 use crate::sampling::Sampling;
 use crate::sys;
 use crate::volume::Volume;
+use crate::watermark;
 
 pub use self::error::Error;
 
@@ -357,6 +358,7 @@ impl Broker {
         let volume =
             Volume { node: self.node.clone(), metrics: process.metrics.clone(), data: config.paths.data.clone() };
         process.spawn("volume", volume.watch(process.stop.clone()));
+        process.spawn("memory", watermark::watch(self.node.clone(), process.metrics.clone(), process.stop.clone()));
         Ok(())
     }
 

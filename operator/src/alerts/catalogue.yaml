@@ -858,6 +858,33 @@ alerts:
   clients: Higher latency. If the broker cannot renew its lease in time, its clients are closed (MqttNodeFenced).
   resolved: The panel "CPU" is below {raise}. The operator's own alert clears below {clear}.
   panels: [CPU, CPU throttled, Connections by broker, Raft leaders by broker]
+- name: MqttMemoryNearWatermark
+  group: node
+  severity: warning
+  for: 1m
+  threshold: {raise: 0.9}
+  expr: >-
+    mqtt_broker_memory_anonymous_bytes / (mqtt_broker_memory_watermark_bytes > 0) > {raise}
+  summary: Broker {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} is near its memory watermark
+  description: >-
+    {{ $labels.pod }} is at {{ $value | humanizePercentage }} of its watermark; above {raise} (as a ratio) the cluster may refuse
+    new sessions, subscriptions, wills and retained messages.
+  meaning: >-
+    The watermark is five eighths of resources.limits.memory. While one broker is above it, durable sessions, their subscriptions,
+    wills and retained messages may grow by only a sixteenth of their limits, on all brokers. Transient subscriptions have a quarter of
+    their limit, and so have the buffers of that broker. Queues keep their limit. This ends below nine tenths of the watermark.
+  steps:
+  - kubectl -n NAMESPACE logs POD --since=24h --tail=-1 | grep 'the memory is'; the last line says whether this broker has lowered the limits
+  - panels "Session memory, fill", "Retained messages, fill" and "Connections by broker" show what has grown
+  - raise resources.limits.memory if all of it is needed; this rolls the pods
+  - otherwise ban the client that takes it, and remove its state as MqttSessionMemoryNearLimit and MqttRetainedNearLimit describe
+  avoid: Do not restart the broker. It loads its sessions and retained messages again, and its transient clients may be unable to subscribe again.
+  clients: >-
+    Nothing until the broker exceeds the watermark. From then on, a kind of state that has used up its room is refused as at its limit. A new subscription gets
+    SUBACK 0x97, a CONNECT with a new durable session or a new will gets CONNACK 0x97, and a retained publish to a new topic gets 0x97.
+    Queued messages are delivered. Slow clients of that broker are disconnected sooner.
+  resolved: The panel "Memory watermark" is below {raise}, and the log says `the memory is below its watermark again` if it was above.
+  panels: [Memory watermark, 'Session memory, fill', 'Retained messages, fill', Connections by broker]
 - name: MqttNodeMemoryHigh
   group: node
   severity: warning

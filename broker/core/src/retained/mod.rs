@@ -334,6 +334,12 @@ impl RetainedState {
         self.messages.get(&topic.parse().ok()?).map(|message| message.index)
     }
 
+    /// Returns the bytes by which a write would raise [`bytes`](Self::bytes); 0 if it would not.
+    pub fn growth(&self, write: &Write) -> u64 {
+        let present = write.topic.parse().ok().and_then(|name| self.messages.get(&name)).map_or(0, size);
+        if write.empty { 0 } else { (write.body.len() as u64 + MESSAGE_OVERHEAD).saturating_sub(present) }
+    }
+
     /// Returns whether messages have expired at group time `now` (milliseconds) that the next entry removes.
     pub fn has_expired(&self, now: u64) -> bool {
         self.expiring.first().is_some_and(|(due, _)| *due <= now)

@@ -2,8 +2,9 @@
 //! [`Report`].
 
 use covey_types::{NodeEpoch, NodeId};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
+use crate::frame::trailing;
 use crate::usage::Usage;
 
 /// From a node to the meta leader: asks for a lease, and tells how far the node has applied meta.
@@ -37,13 +38,6 @@ pub(crate) struct Grant {
     /// Highest usage among the other nodes that have asked for a lease lately; empty without a `sequence`.
     #[serde(skip_serializing_if = "Usage::is_empty", deserialize_with = "trailing")]
     pub usage: Usage,
-}
-
-/// Reads the last field of a frame, which is left out if it is empty. Earlier versions never write it, and ignore its bytes.
-#[expect(clippy::unnecessary_wraps, reason = "serde prescribes the signature")]
-fn trailing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Usage, D::Error> {
-    // serde does not tell the end of the input from other errors.
-    Ok(Usage::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Decision on a renewal.

@@ -6,6 +6,7 @@ pub(crate) mod message;
 mod pending_ack;
 pub(crate) mod read_index;
 mod retained;
+mod retained_limit;
 mod retained_queue;
 mod route;
 mod will;

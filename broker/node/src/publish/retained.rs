@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use covey_contract::log_limited;
 use covey_contract::rate::{NAME_BYTES, cut};
-use covey_core::retained::{Entry, FencingToken, Message, Outcome, Refusal, RetainedState, Write};
+use covey_core::retained::{Entry, FencingToken, Message, Outcome, Refusal, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Position};
 use covey_mqtt::budget::{Budget, Charge};
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::by_user::{ByUser, UserSlot};
 use super::message::{is_empty, split_publisher, with_publisher};
 use super::read_index;
+use super::retained_limit::Limits;
 use super::retained_queue::{Job, RetainedQueue};
 use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
@@ -202,7 +203,7 @@ impl RetainedMessages {
     /// retained message. The receiver resolves to the log index and the outcome, or to an error if the epoch is over first.
     ///
     /// Writes to one topic, and those of one publisher, are committed in the order of the calls, but see
-    /// [`split_by_limit`](Self::split_by_limit).
+    /// [`Limits::split`].
     pub(crate) fn store(
         &self,
         Writer { epoch, client: publisher, owner, user }: Writer<'_>,
@@ -347,8 +348,10 @@ impl RetainedMessages {
                 }
             }
             std::iter::from_fn(|| jobs.try_recv().ok()).for_each(|job| waiting.push(job));
-            for batch in self.split_by_limit(waiting.take_batch()) {
-                self.commit(self.number(batch), &shutdown).await;
+            let limits = Limits::now(&self.replica);
+            let batches = limits.split(waiting.take_batch(), &self.replica.state.read());
+            for batch in batches {
+                self.commit(self.number(batch), limits, &shutdown).await;
             }
         }
     }
@@ -368,7 +371,8 @@ impl RetainedMessages {
     /// writes, which do the same.
     async fn commit_time(&self, jobs: &mpsc::UnboundedReceiver<Job>) {
         while self.raft.leadership(GroupId::RETAINED).borrow().ours && jobs.is_empty() && self.is_time_due() {
-            let proposed = self.raft.propose_at_leader(GroupId::RETAINED, self.entry(Vec::new()));
+            let proposed =
+                self.raft.propose_at_leader(GroupId::RETAINED, self.entry(Vec::new(), Limits::now(&self.replica)));
             let committed = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await;
             if !matches!(committed, Ok(Ok(_))) {
                 return;
@@ -388,40 +392,20 @@ impl RetainedMessages {
         self.format_level.is_at_least(FormatLevel::RETAINED_KEYS) || self.replica.state.read().has_keys()
     }
 
-    /// Returns the limit of bytes for an entry. Above a limit that was lowered, writes without a new topic may use what is stored, so
-    /// that a message can be replaced by one that is no larger.
-    fn limit_for(&self, writes: &[Write]) -> u64 {
-        let (limit, state) = (self.replica.limit, self.replica.state.read());
-        if state.bytes() > limit && !writes.iter().any(|write| adds_topic(write, &state)) {
-            state.bytes()
-        } else {
-            limit
-        }
-    }
-
-    /// Above a limit that was lowered, moves the writes with a new topic to a second batch. They would have the others refused too.
-    /// They are overtaken then, but they change nothing unless the first batch makes room.
-    fn split_by_limit(&self, batch: Vec<Job>) -> [Vec<Job>; 2] {
-        let state = self.replica.state.read();
-        if state.bytes() <= self.replica.limit {
-            return [batch, Vec::new()];
-        }
-        batch.into_iter().partition::<Vec<_>, _>(|job| !adds_topic(&job.write, &state)).into()
-    }
-
     /// Encodes an entry with the present group time and the limit of this node.
-    fn entry(&self, writes: Vec<Write>) -> Bytes {
-        let (time, limit) = (self.replica.time_for_entry(), Some(self.limit_for(&writes)));
+    fn entry(&self, writes: Vec<Write>, limits: Limits) -> Bytes {
+        let time = self.replica.time_for_entry();
+        let limit = Some(limits.for_entry(&writes, &self.replica.state.read()));
         let bounds_expiry = self.format_level.is_at_least(FormatLevel::BOUNDED_EXPIRY);
         Entry { time, limit, recovered: false, bounds_expiry, writes }.encode()
     }
 
     /// Proposes a batch until it has an outcome or its epoch is over.
-    async fn commit(&self, batch: Vec<Job>, shutdown: &CancellationToken) {
+    async fn commit(&self, batch: Vec<Job>, limits: Limits, shutdown: &CancellationToken) {
         let Some(epoch) = batch.first().map(|job| job.write.epoch) else { return };
         while !shutdown.is_cancelled() && self.numbers.lock().0 == Some(epoch) {
             let writes: Vec<Write> = batch.iter().map(|job| job.write.clone()).collect();
-            let entry = self.entry(writes);
+            let entry = self.entry(writes, limits);
             let limit = PROPOSE_TIMEOUT + covey_raft::transfer_time(entry.len());
             let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry);
             if let Ok(Ok(response)) = tokio::time::timeout(limit, proposed).await {
@@ -449,10 +433,6 @@ fn fence_key(client: &str, topic: &str) -> u64 {
     // Neither has a null character ([MQTT-1.5.4-2]).
     let hash = Sha256::new().chain_update(client).chain_update([0]).chain_update(topic).finalize();
     hash.iter().take(8).fold(0, |key, byte| key << 8 | u64::from(*byte))
-}
-
-fn adds_topic(write: &Write, state: &RetainedState) -> bool {
-    !write.empty && state.index_of(&write.topic).is_none()
 }
 
 fn as_publication(topic: &str, message: Message) -> Publication {

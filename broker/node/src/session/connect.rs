@@ -8,7 +8,7 @@ use covey_codec::topic::is_shared;
 use covey_contract::log_limited;
 use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::shard::{Claim, Claimed, End, Operation, Outcome, Will};
-use covey_mqtt::budget::Backlog;
+use covey_mqtt::budget::{Backlog, Budget};
 use covey_mqtt::events;
 use covey_mqtt::scheduler::{Scheduler, let_others_pass};
 use covey_mqtt::session::{Close, ConnectRequest, Connected, Ended, Message, Session as _, Sessions};
@@ -129,8 +129,9 @@ impl NodeSessions {
         self.0.deferred_ends.wait().await;
     }
 
-    pub(crate) fn buffered_bytes(&self) -> usize {
-        self.0.budget.used()
+    /// Returns the budget of all connections.
+    pub(crate) fn budget(&self) -> &Budget {
+        &self.0.budget
     }
 
     /// Commits a claim, and returns its connection and its outcome. Returns `None` if the shard did not answer in time; a

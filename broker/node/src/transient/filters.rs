@@ -20,6 +20,7 @@ use super::wire::FromTransient;
 use crate::channel::tell;
 use crate::frame;
 use crate::memory_use::MemoryUse;
+use crate::pressure::{MemoryPressure, TRANSIENT_DIVISOR};
 
 /// Bytes of filters from which a frame is full. The follower reopens a stream on which no whole frame arrives for some seconds.
 const MAX_FRAME_BYTES: Knob = Knob::new(256 << 10, 8);
@@ -37,6 +38,7 @@ type Follower = mpsc::UnboundedSender<Result<Frame, Status>>;
 pub(crate) struct Filters {
     /// Most bytes that the subscriptions may be charged. Every other node holds their filters too.
     limit: u64,
+    pressure: MemoryPressure,
     /// Counts the changes that a stream has not taken. They take room of `limit`, so a slow follower slows down new subscriptions.
     unsent: Budget,
     /// Notified when a session with subscriptions has ended.
@@ -73,10 +75,11 @@ struct State {
 
 impl Filters {
     /// Returns an empty set, whose subscriptions may be charged `limit` bytes.
-    pub(crate) fn new(limit: u64) -> Arc<Self> {
+    pub(crate) fn new(limit: u64, pressure: MemoryPressure) -> Arc<Self> {
         let unsent = Budget::new(usize::try_from(limit).unwrap_or(usize::MAX));
         Arc::new(Self {
             limit,
+            pressure,
             unsent,
             has_ended: Notify::new(),
             last_request: AtomicU64::new(0),
@@ -84,9 +87,19 @@ impl Filters {
         })
     }
 
+    /// Returns an empty set whose limit never changes.
+    #[cfg(test)]
+    pub(super) fn with_limit(limit: u64) -> Arc<Self> {
+        Self::new(limit, MemoryPressure::default())
+    }
+
+    fn present_limit(&self) -> u64 {
+        if self.pressure.is_anywhere() { self.limit / TRANSIENT_DIVISOR } else { self.limit }
+    }
+
     /// Returns the bytes that the subscriptions are charged, and their limit.
     pub(crate) fn memory_use(&self) -> MemoryUse {
-        MemoryUse { used: self.state.lock().bytes, limit: self.limit }
+        MemoryUse { used: self.state.lock().bytes, limit: self.present_limit() }
     }
 
     /// Returns whether any subscription is above QoS 0.
@@ -98,7 +111,7 @@ impl Filters {
     pub(crate) fn has_room_for(&self, filter: &Filter) -> bool {
         let mut state = self.state.lock();
         let unsent = self.unsent.used() as u64;
-        state.has_memory_for(filter.as_str(), unsent, self.limit) && state.has_room_for_pattern(filter)
+        state.has_memory_for(filter.as_str(), unsent, self.present_limit()) && state.has_room_for_pattern(filter)
     }
 
     /// Returns whether a subscription may be replaced. Another QoS is a change for the followers.

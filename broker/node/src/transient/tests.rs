@@ -177,7 +177,7 @@ async fn slow_stream() -> Arc<Outgoing> {
             crate::channel::tell(&arrived, Ok(frame));
         }
     });
-    let filters = Filters::new(1 << 20);
+    let filters = Filters::with_limit(1 << 20);
     filters.reset(NodeEpoch::new(1));
     tokio::spawn(Incoming::new(filters, Arc::new(|_| 5), || ()).serve(UnboundedReceiverStream::new(frames), out));
     let stream = Stream { to, from: UnboundedReceiverStream::new(answers).boxed() };
@@ -220,7 +220,7 @@ async fn a_large_message_does_not_keep_a_silent_stream_open() {
 #[tokio::test(start_paused = true)]
 async fn frames_that_are_handled_after_the_end_of_an_epoch_do_not_count_in_the_next_one() {
     let (node, epoch) = (NodeId::new(2), NodeEpoch::new(1));
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(|_| 5), || ());
+    let incoming = Incoming::new(Filters::with_limit(1 << 20), Arc::new(|_| 5), || ());
     let open = || {
         let ((requests, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let send = move |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
@@ -255,7 +255,7 @@ async fn a_qos_0_message_of_a_former_stream_does_not_follow_one_of_the_next_stre
 fn publish_on_two_streams(later: fn(u64, Publication) -> ToTransient) {
     let (delivered, mut topics) = mpsc::unbounded_channel();
     let deliver = move |publication: Publication| u32::from(delivered.send(publication.topic.into_string()).is_ok());
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(deliver), || ());
+    let incoming = Incoming::new(Filters::with_limit(1 << 20), Arc::new(deliver), || ());
     let open = |to_frame: fn(u64, Publication) -> ToTransient| {
         let ((requests, frames), (out, answers)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let send = move |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
@@ -287,7 +287,7 @@ async fn a_stream_lets_other_tasks_run_after_a_message_with_many_receivers() {
     let send = |request: ToTransient| requests.send(Ok(frame::encode(&request))).unwrap();
     send(ToTransient::Hello { node: NodeId::new(2), epoch: NodeEpoch::new(1) });
     (1..=20).for_each(|number| send(ToTransient::Message(Box::new(Numbered { number, message: job() }))));
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(fan_out), || ());
+    let incoming = Incoming::new(Filters::with_limit(1 << 20), Arc::new(fan_out), || ());
     let mut serving = incoming.serve(UnboundedReceiverStream::new(frames), out).boxed();
     while count.is_empty() {
         assert!((&mut serving).now_or_never().is_none());
@@ -314,7 +314,7 @@ async fn other_tasks_run_while_the_filters_of_a_node_are_taken_over() {
 
 #[tokio::test(start_paused = true)]
 async fn filters_that_take_long_to_cross_a_slow_stream_arrive_and_their_node_is_heard_meanwhile() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     filters.reset(NodeEpoch::FIRST);
     let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
     for number in 0..120 {
@@ -361,7 +361,7 @@ async fn a_node_whose_sessions_lag_behind_small_qos_0_messages_is_heard_and_answ
     (0..10_000).for_each(|_| send(ToTransient::Qos0(job())));
     send(ToTransient::Sync(7));
     let (dropped, count) = mpsc::unbounded_channel();
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(|_| 1), move || dropped.send(()).unwrap());
+    let incoming = Incoming::new(Filters::with_limit(1 << 20), Arc::new(|_| 1), move || dropped.send(()).unwrap());
     let mut serving = incoming.serve(UnboundedReceiverStream::new(frames), out).boxed();
     for _ in 0..15 {
         assert!((&mut serving).now_or_never().is_none());
@@ -394,7 +394,7 @@ async fn a_hint_answers_only_its_own_messages_and_they_stay_charged_until_their_
 async fn a_hint_brings_only_what_no_stream_has_brought_also_after_a_restart_of_its_sender() {
     let (node, first, (delivered, mut deliveries)) = (NodeId::new(2), NodeEpoch::FIRST, mpsc::unbounded_channel());
     let deliver = move |message: Publication| delivered.send(message.expiry.unwrap()).map_or(0, |()| 1);
-    let incoming = Incoming::new(Filters::new(1 << 20), Arc::new(deliver), || ());
+    let incoming = Incoming::new(Filters::with_limit(1 << 20), Arc::new(deliver), || ());
     let marked = |mark| Publication { expiry: Some(mark), ..job() };
     for (epoch, mark) in [(first, 11), (first.next(), 21)] {
         let message = ToTransient::Message(Box::new(Numbered { number: 1, message: marked(mark) }));
@@ -414,7 +414,7 @@ async fn a_hint_brings_only_what_no_stream_has_brought_also_after_a_restart_of_i
 /// A barrier costs each CONNECT a round of heartbeats.
 #[tokio::test(start_paused = true)]
 async fn only_subscriptions_above_qos_0_call_for_barriers() {
-    let (pair, own, filter) = (Pair::new(2).await, Filters::new(1 << 20), TOPIC.parse().unwrap());
+    let (pair, own, filter) = (Pair::new(2).await, Filters::with_limit(1 << 20), TOPIC.parse().unwrap());
     let steps =
         [(Some(QoS::ExactlyOnce), true), (Some(QoS::AtMostOnce), false), (Some(QoS::AtLeastOnce), true), (None, false)];
     for (change, (qos, expected)) in (2..).zip(steps) {
@@ -431,7 +431,7 @@ async fn only_subscriptions_above_qos_0_call_for_barriers() {
 #[tokio::test(start_paused = true)]
 async fn a_stream_waits_for_hints_only_when_it_brings_a_message() {
     let (incoming, (out, answers)) =
-        (Incoming::new(Filters::new(1 << 20), Arc::new(|_| 1), || ()), mpsc::unbounded_channel());
+        (Incoming::new(Filters::with_limit(1 << 20), Arc::new(|_| 1), || ()), mpsc::unbounded_channel());
     let frames = [
         ToTransient::Hello { node: NodeId::new(2), epoch: NodeEpoch::FIRST },
         ToTransient::AfterHints(7),

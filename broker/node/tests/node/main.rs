@@ -20,6 +20,7 @@ mod memory_limits;
 mod one_shard;
 mod options;
 mod partitions;
+mod pressure;
 mod redelivery;
 mod reserve;
 mod resize;

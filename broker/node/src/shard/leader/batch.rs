@@ -5,11 +5,12 @@
 //! round. A round also has as many of the operations that wait, so clients that drain backlogs cannot keep those out of the log.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{ENTRY_WORK, Entry, Operation, Outcome, QueueLimits, ShardState};
+use covey_core::shard::{ENTRY_WORK, Entry, Operation, Outcome, ShardState};
 use covey_mqtt::budget::Charge;
 use covey_raft::Pipeline;
 use covey_types::{Knob, OwnerEpoch};
@@ -177,11 +178,11 @@ impl Batch {
         self.round += usize::from(self.round > 0);
     }
 
-    /// Queues new limits of the queues before the operations that wait. Earlier limits among those would undo them, and are dropped.
-    pub(super) fn replace_queue_limits(&mut self, limits: QueueLimits) {
-        let earlier = self.queue.iter().position(|(operation, ..)| matches!(operation, Operation::LimitQueues(_)));
+    /// Queues an operation that sets a limit before the operations that wait. An earlier one of its kind would undo it, and is dropped.
+    pub(super) fn replace_limit(&mut self, limit: Operation) {
+        let earlier = self.queue.iter().position(|(operation, ..)| discriminant(operation) == discriminant(&limit));
         self.bytes -= earlier.and_then(|position| self.queue.remove(position)).map_or(0, |(.., bytes)| bytes);
-        self.push_first(Operation::LimitQueues(limits), Waiter::None);
+        self.push_first(limit, Waiter::None);
         self.round -= usize::from(earlier.is_some_and(|position| position + 1 < self.round));
     }
 
@@ -316,6 +317,8 @@ fn size(operation: &Operation) -> usize {
 mod tests {
     use covey_core::shard::End;
 
+    use covey_core::shard::QueueLimits;
+
     use super::*;
 
     /// Returns the operations of the next entry.
@@ -335,10 +338,20 @@ mod tests {
         assert_eq!(take(&mut batch, &many), many);
         batch.push(later.clone(), Waiter::None);
         let limits = QueueLimits { backlogs: 1, all: 2 };
-        (0..2).for_each(|_| batch.replace_queue_limits(limits));
+        (0..2).for_each(|_| batch.replace_limit(Operation::LimitQueues(limits)));
         assert_eq!(take(&mut batch, &many), [Operation::LimitQueues(limits), Operation::Sweep]);
         assert_eq!(take(&mut batch, &many[..1]), [many[0].clone(), later]);
         assert!(!batch.is_due());
+    }
+
+    #[test]
+    fn only_the_last_limit_of_each_kind_is_proposed() {
+        let (mut batch, queues) = (Batch::new(0), Operation::LimitQueues(QueueLimits { backlogs: 1, all: 2 }));
+        let subscriptions = |bytes| Operation::LimitSubscriptions { bytes };
+        for limit in [subscriptions(1), queues.clone(), subscriptions(2)] {
+            batch.replace_limit(limit);
+        }
+        assert_eq!(take(&mut batch, &[]), [subscriptions(2), queues]);
     }
 
     #[test]

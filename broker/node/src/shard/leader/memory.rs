@@ -3,6 +3,8 @@
 //! Subscriptions and wills are spread evenly, so each shard has an equal part of their limits. A few queues can hold most messages, so
 //! the shards of a node share one limit for those: each may grow by an equal part of what is free, and its leader renews that grant.
 //! For backlogs it goes by the fullest voter of the shard.
+//!
+//! [Memory pressure](crate::pressure) lowers all limits but those of queues, since an offline session never gets a message that it has missed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +14,6 @@ use covey_core::topic::PATTERN_LEVELS;
 use covey_types::{ConnectionId, GroupId, NodeEpoch, NodeId, ShardId};
 use tracing::warn;
 
-use super::batch::Waiter;
 use super::flow::Pool;
 use super::{Leader, Term};
 use crate::membership::{FormatLevel, Roster, has_replica, voters_of};
@@ -43,22 +44,23 @@ impl Memory {
         self.replicas.len() as u64
     }
 
-    /// Returns the most bytes of the subscriptions of one shard.
-    fn subscription_limit(&self) -> u64 {
-        2 * self.budget / self.shards()
+    /// Returns the most bytes of the subscriptions of a shard.
+    fn subscription_limit(&self, shard: &ShardReplica) -> u64 {
+        shard.baselines.subscriptions.cap(2 * self.budget / self.shards())
     }
 
-    /// Returns the bytes of the durable sessions of one shard from which new ones are refused.
-    fn session_limit(&self) -> u64 {
-        2 * self.budget / self.shards()
+    /// Returns the bytes of the durable sessions of a shard from which new ones are refused.
+    fn session_limit(&self, shard: &ShardReplica) -> u64 {
+        shard.baselines.sessions.cap(2 * self.budget / self.shards())
     }
 
     /// Returns the most bytes of each kind of exactly-once keys in a shard that has `own` bytes of them. A forgotten key can double a
     /// message, so a shard is held to its equal part only while all shards together exceed the budget. Locks each shard in turn.
-    pub(super) fn key_limit(&self, own: u64) -> u64 {
+    pub(super) fn key_limit(&self, shard: &ShardReplica, own: u64) -> u64 {
         let part = self.budget / self.shards();
         let total = || self.replicas.iter().map(|replica| replica.state.lock().key_bytes()).sum::<u64>();
-        if own > part && total() > self.budget { part.min(MAX_KEY_BYTES) } else { MAX_KEY_BYTES }
+        let limit = if own > part && total() > self.budget { part.min(MAX_KEY_BYTES) } else { MAX_KEY_BYTES };
+        shard.baselines.keys.wide_cap(MAX_KEY_BYTES).min(limit)
     }
 
     /// Returns a pool for the deliveries of one shard to one node. That node is taken to have the same budget.
@@ -66,14 +68,19 @@ impl Memory {
         Pool::new(usize::try_from(self.budget).unwrap_or(usize::MAX), self.replicas.len(), format_level)
     }
 
-    /// Returns the most bytes of the wills of one shard.
-    pub(super) fn will_limit(&self) -> u64 {
+    /// Returns the part of one shard of the memory for wills.
+    pub(super) fn will_part(&self) -> u64 {
         self.budget / self.shards()
     }
 
-    /// Returns the bytes of the wills of one shard from which large ones are refused.
-    fn large_will_limit(&self) -> u64 {
-        self.will_limit() / 2
+    /// Returns the bytes of the wills of a shard from which small ones are refused.
+    fn small_will_limit(&self, shard: &ShardReplica) -> u64 {
+        shard.baselines.wills.cap(self.will_part())
+    }
+
+    /// The same for large ones.
+    fn large_will_limit(&self, shard: &ShardReplica) -> u64 {
+        shard.baselines.wills.cap(self.will_part() / 2)
     }
 
     /// Returns the limits of the index of all queues of the node.
@@ -99,25 +106,32 @@ impl Memory {
         Totals { own, fullest: others.fold(own, u64::max) }
     }
 
-    /// Returns the most bytes that `count` finds in one of these shards.
-    fn fullest(&self, shards: impl Iterator<Item = ShardId>, count: fn(&ShardState) -> u64) -> u64 {
-        let replicas = shards.filter_map(|shard| self.replicas.get(shard.index()));
-        replicas.map(|replica| count(&replica.state.lock())).max().unwrap_or(0)
+    /// Returns the use of a limit in that one of these shards which has the least room.
+    fn fullest(
+        &self,
+        shards: impl Iterator<Item = ShardId>,
+        used: fn(&ShardState) -> u64,
+        limit: fn(&Self, &ShardReplica) -> u64,
+    ) -> MemoryUse {
+        let of = |shard: &Arc<ShardReplica>| MemoryUse { used: used(&shard.state.lock()), limit: limit(self, shard) };
+        let uses = shards.filter_map(|shard| self.replicas.get(shard.index())).map(of);
+        let unused = || MemoryUse { used: 0, limit: self.replicas.first().map_or(0, |shard| limit(self, shard)) };
+        uses.max_by_key(|one| i128::from(one.used) - i128::from(one.limit)).unwrap_or_else(unused)
     }
 
     /// Returns the use of the limit of subscriptions in the fullest of these shards.
     pub(crate) fn subscription_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
-        MemoryUse { used: self.fullest(shards, ShardState::subscription_bytes), limit: self.subscription_limit() }
+        self.fullest(shards, ShardState::subscription_bytes, Self::subscription_limit)
     }
 
     /// Returns the use of the limit of durable sessions in the fullest of these shards.
     pub(crate) fn session_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
-        MemoryUse { used: self.fullest(shards, ShardState::session_bytes), limit: self.session_limit() }
+        self.fullest(shards, ShardState::session_bytes, Self::session_limit)
     }
 
     /// Returns the use of the limit for large wills in the fullest of these shards.
     pub(crate) fn will_use(&self, shards: impl Iterator<Item = ShardId>) -> MemoryUse {
-        MemoryUse { used: self.fullest(shards, ShardState::will_bytes), limit: self.large_will_limit() }
+        self.fullest(shards, ShardState::will_bytes, Self::large_will_limit)
     }
 
     /// Returns the use of the limit for backlogs by the queues of all these shards.
@@ -220,12 +234,13 @@ impl WillBytes {
     /// Counts a will of `bytes` in place of one of `former` bytes in a shard that holds `held`, and returns what it has counted.
     /// Returns `None` if there is no room.
     ///
-    /// A will that is no larger than the former one has room up to twice the limit. So all clients of a dead node can return, but a
+    /// A will that is no larger than the former one has room up to twice the part of the shard. So all clients of a dead node can return, but a
     /// client that keeps taking its own session over cannot pile up due wills.
-    fn admit(&mut self, memory: &Memory, held: u64, bytes: u64, former: u64) -> Option<Self> {
-        let limit = if bytes <= SMALL_WILL_BYTES { memory.will_limit() } else { memory.large_will_limit() };
+    fn admit(&mut self, memory: &Memory, shard: &ShardReplica, held: u64, bytes: u64, former: u64) -> Option<Self> {
+        let limit =
+            if bytes <= SMALL_WILL_BYTES { memory.small_will_limit(shard) } else { memory.large_will_limit(shard) };
         let (held, growth) = (held + self.growth, bytes.saturating_sub(former));
-        let has_room = (growth == 0 || held < limit) && held + self.replaced < 2 * memory.will_limit();
+        let has_room = (growth == 0 || held < limit) && held + self.replaced < 2 * memory.will_part();
         has_room.then(|| {
             self.growth += growth;
             self.replaced += bytes - growth;
@@ -294,10 +309,10 @@ impl Leader {
 
     /// Gives the shard the limits that follow from the memory of this node, before the operations that wait.
     pub(super) fn update_limits(&self, term: &mut Term) {
-        let bytes = self.memory.subscription_limit();
+        let bytes = self.memory.subscription_limit(&self.replica);
         if term.format_level >= FormatLevel::BOUNDED_ENTRIES && term.limits.subscriptions.replace(bytes) != Some(bytes)
         {
-            term.batch.push_first(Operation::LimitSubscriptions { bytes }, Waiter::None);
+            term.batch.replace_limit(Operation::LimitSubscriptions { bytes });
         }
         if self.format_level.is_at_least(FormatLevel::QUEUE_LIMITS)
             && let Some(limits) = self.memory.grant(
@@ -308,13 +323,14 @@ impl Leader {
             )
         {
             term.limits.queues = Some(limits);
-            term.batch.replace_queue_limits(limits);
+            term.batch.replace_limit(Operation::LimitQueues(limits));
         }
     }
 
     /// Logs when subscriptions, their patterns or queues come near their limit.
     pub(super) fn watch_memory(&self, term: &mut Term, state: &ShardState) {
-        let (shard, bytes, limit) = (self.shard.get(), state.subscription_bytes(), self.memory.subscription_limit());
+        let (shard, bytes, limit) =
+            (self.shard.get(), state.subscription_bytes(), self.memory.subscription_limit(&self.replica));
         if has_come_near(bytes, limit, &mut term.limits.has_warned_of_subscriptions) {
             warn!(
                 shard,
@@ -366,7 +382,9 @@ impl Leader {
         }
         let former_will = former.and_then(|former| former.will.as_deref()).map_or(0, Will::bytes);
         let counted = match &claim.will {
-            Some(will) => term.limits.wills.admit(&self.memory, state.will_bytes(), will.bytes(), former_will)?,
+            Some(will) => {
+                term.limits.wills.admit(&self.memory, &self.replica, state.will_bytes(), will.bytes(), former_will)?
+            }
             None => WillBytes::default(),
         };
         term.limits.last_admitted.insert(claim.node, place);
@@ -374,7 +392,7 @@ impl Leader {
     }
 
     fn has_room_for_session(&self, state: &ShardState, claim: &Claim) -> bool {
-        state.session_bytes() < self.memory.session_limit()
+        state.session_bytes() < self.memory.session_limit(&self.replica)
             && self.usage.has_space_for_client(self.shard, Some(claim.node))
             && self.context.has_room_for_session(state.durable_sessions_of(&claim.principal))
     }
@@ -383,26 +401,28 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pressure::MemoryPressure;
 
     const MIB: u64 = 1 << 20;
 
     #[test]
     fn a_client_that_keeps_taking_itself_over_cannot_pile_up_wills() {
-        let memory = Memory::new(8 * MIB, vec![ShardReplica::new().0]);
+        let (shard, _) = ShardReplica::new(&MemoryPressure::default());
+        let memory = Memory::new(8 * MIB, vec![shard.clone()]);
         let mut wills = WillBytes::default();
-        assert!(wills.admit(&memory, 8 * MIB, 100, 0).is_none(), "the limit is reached");
-        let admitted: Vec<_> = (0..100).map_while(|_| wills.admit(&memory, 8 * MIB, MIB, MIB)).collect();
+        assert!(wills.admit(&memory, &shard, 8 * MIB, 100, 0).is_none(), "the limit is reached");
+        let admitted: Vec<_> = (0..100).map_while(|_| wills.admit(&memory, &shard, 8 * MIB, MIB, MIB)).collect();
         assert_eq!(admitted.len(), 8, "each present will can be replaced once");
         for one in admitted {
             wills.settle(one);
         }
-        assert!(wills.admit(&memory, 16 * MIB, MIB, MIB).is_none(), "the former ones are still due");
-        assert!(wills.admit(&memory, 8 * MIB, MIB, MIB).is_some(), "they were published");
+        assert!(wills.admit(&memory, &shard, 16 * MIB, MIB, MIB).is_none(), "the former ones are still due");
+        assert!(wills.admit(&memory, &shard, 8 * MIB, MIB, MIB).is_some(), "they were published");
     }
 
     #[test]
     fn a_shard_may_grow_by_its_part_of_what_is_free_and_a_small_change_needs_no_new_grant() {
-        let memory = Memory::new(128 * MIB, (0..8).map(|_| ShardReplica::new().0).collect());
+        let memory = Memory::new(128 * MIB, (0..8).map(|_| ShardReplica::new(&MemoryPressure::default()).0).collect());
         let grant =
             |own, proposed, total, present| memory.grant(own, proposed, Totals { own: total, fullest: total }, present);
         let first = grant(0, 0, 0, None);

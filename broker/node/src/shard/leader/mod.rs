@@ -274,7 +274,7 @@ impl Leader {
             readings: Readings::default(),
             held: HeldCopies::new((state.session_count() > 0).then(|| self.context.retained_index())),
             frame_delay: FrameDelay::new(),
-            wills: Wills::new(self.memory.will_limit()),
+            wills: Wills::new(self.memory.will_part()),
             acknowledge_at: None,
             resume_at: None,
         }

@@ -81,7 +81,7 @@ fn is_time_due(state: &ShardState, now: u64) -> bool {
 /// Returns the operation that brings the exactly-once keys back to their limit; `None` if they are within it.
 fn bound_keys(replica: &ShardReplica, memory: &Memory) -> Option<Operation> {
     let own = replica.state.lock().key_bytes();
-    let keep_bytes = memory.key_limit(own);
+    let keep_bytes = memory.key_limit(replica, own);
     (own > keep_bytes).then_some(Operation::ForgetKeys { keep_bytes })
 }
 
@@ -188,6 +188,7 @@ mod tests {
     use covey_types::{ConnectionId, NodeEpoch, NodeId};
 
     use super::*;
+    use crate::pressure::MemoryPressure;
     use crate::publish::message;
 
     fn apply(state: &mut ShardState, time: u64, operations: Vec<Operation>) {
@@ -246,8 +247,11 @@ mod tests {
 
     #[test]
     fn the_rows_of_keys_that_are_never_used_again_stay_below_16_mib_and_the_budget_of_all_shards() {
-        for (budget, expected) in [(128 << 20, 15), (8 << 20, 7)] {
-            let replicas: Vec<_> = (0..32).map(|_| ShardReplica::new().0).collect();
+        for (budget, has_pressure, expected) in [(128 << 20, false, 15), (8 << 20, false, 7), (128 << 20, true, 11)] {
+            let pressure = MemoryPressure::default();
+            let replicas: Vec<_> = (0..32).map(|_| ShardReplica::new(&pressure).0).collect();
+            replicas[0].baselines.keys.follow(10 << 20, true);
+            pressure.set_here(has_pressure);
             let (replica, memory) = (replicas[0].clone(), Memory::new(budget, replicas));
             let mut rows = BTreeMap::<Vec<u8>, Vec<u8>>::new();
             let counts = (1..=20).map(|number| {

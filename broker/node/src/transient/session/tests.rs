@@ -55,7 +55,7 @@ fn note(session: &mut TransientSession, filters: &Filters, topic: &str, index: u
 
 #[test]
 fn an_older_retained_copy_never_follows_a_newer_live_one() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "a/+");
     // Live copies of two publishers arrive in another order than the retained group stored them.
     note(&mut session, &filters, "a/b", 9);
@@ -68,7 +68,7 @@ fn an_older_retained_copy_never_follows_a_newer_live_one() {
 
 #[test]
 fn a_live_copy_is_noted_without_a_look_at_many_filters() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "a");
     let mut is_noted_beside = |count, index| {
         for number in 1..count {
@@ -82,7 +82,7 @@ fn a_live_copy_is_noted_without_a_look_at_many_filters() {
 
 #[test]
 fn the_oldest_live_copies_are_forgotten() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, _, request) = subscribed(&filters, "#");
     (1..=1001).for_each(|index| note(&mut session, &filters, &index.to_string(), index));
     let admit = |index: u64| session.admit_retained(&request, &retained(&index.to_string(), index));
@@ -91,7 +91,7 @@ fn the_oldest_live_copies_are_forgotten() {
 
 #[test]
 fn each_subscribe_gets_its_copies() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, _, first) = subscribed(&filters, "a");
     let second = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
     session.end_request(&first);
@@ -101,7 +101,7 @@ fn each_subscribe_gets_its_copies() {
 
 #[test]
 fn a_repeated_subscribe_gets_what_came_live_before_it() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, _, first) = subscribed(&filters, "a");
     note(&mut session, &filters, "a", 8);
     let second = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
@@ -112,7 +112,7 @@ fn a_repeated_subscribe_gets_what_came_live_before_it() {
 /// One thread delivers the copy to many sessions, while another one handles the SUBSCRIBE.
 #[test]
 fn a_subscribe_gets_the_message_whose_live_copy_was_matched_without_it_3_3_1_9() {
-    let (filters, topic) = (Filters::new(u64::MAX), "a".parse().unwrap());
+    let (filters, topic) = (Filters::with_limit(u64::MAX), "a".parse().unwrap());
     let (mut session, _, first) = subscribed(&filters, "#");
     let copy = LiveCopy::new(SplitName::new(&topic), 8, &filters);
     let second = session.await_retained(&filters, &wanted("a"), "a".parse().unwrap());
@@ -123,7 +123,7 @@ fn a_subscribe_gets_the_message_whose_live_copy_was_matched_without_it_3_3_1_9()
 
 #[test]
 fn one_task_serves_all_requests_and_their_number_is_bounded() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, _, first) = subscribed(&filters, "a");
     assert!(session.queue_requests(vec![first]));
     for _ in 0..2 * MAX_REQUESTS {
@@ -141,7 +141,7 @@ fn one_task_serves_all_requests_and_their_number_is_bounded() {
 
 #[test]
 fn a_retained_message_waits_until_it_can_be_sent_at_once() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, text, request) = subscribed(&filters, "a");
     let message = message::decode(
         &message::encode(&Message {
@@ -167,7 +167,7 @@ fn a_retained_message_waits_until_it_can_be_sent_at_once() {
 
 #[test]
 fn a_removed_subscription_awaits_nothing_and_leaves_room() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, text, request) = subscribed(&filters, "a");
     session.queue_requests(vec![request.clone()]);
     let (other, filter) = (MqttStr::new("b").unwrap(), "b".parse().unwrap());
@@ -182,7 +182,7 @@ fn a_removed_subscription_awaits_nothing_and_leaves_room() {
 
 #[tokio::test]
 async fn the_subscriptions_of_an_ended_session_are_removed_in_turns_and_stay_charged_until_then() {
-    let filters = Filters::new(u64::MAX);
+    let filters = Filters::with_limit(u64::MAX);
     let (mut session, ..) = subscribed(&filters, "a");
     for text in (0..5000).map(|number| MqttStr::try_from(number.to_string()).unwrap()) {
         session.subscribe(&filters, &text, &text.parse().unwrap(), OPTIONS, 10_000).unwrap();
@@ -199,7 +199,7 @@ async fn the_subscriptions_of_an_ended_session_are_removed_in_turns_and_stay_cha
 
 #[test]
 fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
-    let (filters, backlog, text) = (Filters::new(u64::MAX), Backlog::new(Budget::new(0)), "x".repeat(60_000));
+    let (filters, backlog, text) = (Filters::with_limit(u64::MAX), Backlog::new(Budget::new(0)), "x".repeat(60_000));
     let (mut session, _, first) = subscribed_with(&filters, &text, &backlog);
     for _ in 0..MAX_REQUESTS {
         let (wanted, filter) = (wanted(&text), text.parse().unwrap());
@@ -216,7 +216,7 @@ fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
 
 #[test]
 fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
-    let (filters, backlog) = (Filters::new(u64::MAX), Backlog::new(Budget::new(0)));
+    let (filters, backlog) = (Filters::with_limit(u64::MAX), Backlog::new(Budget::new(0)));
     let (mut session, _, request) = subscribed_with(&filters, "#", &backlog);
     (1..=100).for_each(|index| note(&mut session, &filters, &format!("{index}{}", "x".repeat(60_000)), index));
     assert!((10_000..20_000).contains(&backlog.node().used()), "{}", backlog.node().used());
@@ -226,7 +226,7 @@ fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
 
 #[test]
 fn changes_that_a_follower_has_not_taken_count_against_the_limit_of_subscriptions() {
-    let (filters, (follower, mut stream)) = (Filters::new(1 << 20), tokio::sync::mpsc::unbounded_channel());
+    let (filters, (follower, mut stream)) = (Filters::with_limit(1 << 20), tokio::sync::mpsc::unbounded_channel());
     filters.follow(0, follower);
     let long = "x".repeat(60_000);
     let (mut session, text, request) = subscribed(&filters, &long);

@@ -97,6 +97,12 @@ const ELSEWHERE: &[(&str, &str, &str, &str)] = &[
         "tests/broker/tests/process/proxy/pod.rs",
         "a_full_haproxy_answers_probes_and_closes_silent_sockets",
     ),
+    (
+        "MqttMemoryNearWatermark",
+        "it would lower the limits for the other clients of these tests",
+        "tests/broker/tests/process/hostile/hoards.rs",
+        "clients_that_reach_all_limits_do_not_exhaust_the_memory",
+    ),
     ("MqttFsyncSlow", "takes a slow disk", MYSELF, "every_alert_fires_and_clears_on_running_brokers"),
 ];
 const MYSELF: &str = "tests/broker/tests/process/alerts/mod.rs";

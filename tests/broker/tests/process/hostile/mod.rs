@@ -7,6 +7,7 @@ mod attacks;
 mod connections;
 mod cores;
 mod crowds;
+mod hoards;
 mod outage;
 mod probe;
 mod subscribers;

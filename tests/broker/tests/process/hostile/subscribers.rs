@@ -12,10 +12,9 @@ use covey_codec::packet::{Ack, Connect, Publish, PublishProperties, Unsubscribe,
 use covey_codec::{Decoder, Packet, PacketId, QoS, encode};
 use covey_tests::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::target::{Target, encoded, exchange, new_client, subscribe, text};
+use super::target::{Target, encoded, exchange, new_client, read_packets, subscribe, text};
 
 /// Retained messages that [`retain`] keeps in the broker.
 const RETAINED: u32 = 2000;
@@ -124,17 +123,6 @@ pub(super) async fn replay(target: &Target, attacker: usize) -> Result<()> {
                 }
             }
             stream.write_all(&acknowledgements).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Reads this many packets, after which the broker sends nothing.
-async fn read_packets(stream: &mut TcpStream, count: usize) -> Result<()> {
-    let (mut decoder, mut input) = (Decoder::client(V5, 1 << 20), BytesMut::new());
-    for _ in 0..count {
-        while decoder.decode(&mut input)?.is_none() {
-            anyhow::ensure!(stream.read_buf(&mut input).await? > 0, "closed");
         }
     }
     Ok(())

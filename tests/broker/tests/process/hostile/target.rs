@@ -10,13 +10,23 @@ use covey_codec::ProtocolVersion::{self, V5};
 use covey_codec::packet::{
     Connect, Publish, PublishProperties, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
 };
-use covey_codec::{MqttStr, Packet, PacketId, QoS, encode};
+use covey_codec::{Decoder, MqttStr, Packet, PacketId, QoS, encode};
 use covey_tests::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
 /// Seconds after which a retained message of an attacker expires.
 const RETAINED_SECONDS: u32 = 5;
+
+/// The reason code of a CONNACK that refuses a client.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Refused(pub(super) u8);
+
+impl std::fmt::Display for Refused {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "refused: {:#x}", self.0)
+    }
+}
 
 /// Where attackers connect.
 #[derive(Debug, Default, Clone)]
@@ -77,7 +87,7 @@ impl Target {
         stream.write_all(&encoded(&Packet::Connect(Box::new(connect)), version)?).await?;
         // Type, remaining length, flags and reason, then the properties.
         let [_, remaining, flags, reason] = stream.read_u32().await?.to_be_bytes();
-        anyhow::ensure!(reason == 0, "refused: {reason}");
+        anyhow::ensure!(reason == 0, Refused(reason));
         stream.read_exact(&mut vec![0; usize::from(remaining).saturating_sub(2)]).await?;
         Ok((stream, flags == 1))
     }
@@ -113,6 +123,18 @@ pub(super) async fn exchange(stream: &mut TcpStream, packets: &[u8], answers: us
     stream.write_all(packets).await?;
     stream.read_exact(&mut vec![0; answers]).await?;
     Ok(())
+}
+
+/// Reads this many packets, after which the broker sends nothing.
+pub(super) async fn read_packets(stream: &mut TcpStream, count: usize) -> Result<Vec<Packet>> {
+    let (mut decoder, mut input, mut packets) = (Decoder::client(V5, 1 << 20), BytesMut::new(), Vec::new());
+    while packets.len() < count {
+        match decoder.decode(&mut input)? {
+            Some(packet) => packets.push(packet),
+            None => anyhow::ensure!(stream.read_buf(&mut input).await? > 0, "closed"),
+        }
+    }
+    Ok(packets)
 }
 
 pub(super) fn subscribe(number: u16, filters: impl Iterator<Item = String>, qos: QoS) -> Result<Bytes> {
