@@ -14,7 +14,8 @@ use covey_tests::local::{Local, free_port};
 use super::folder;
 use super::memory::{memory, resident};
 
-/// A broker with one shard, whose connections may hold 32 MiB. `QUEUED` stands for the length of a queue.
+/// A broker with one shard, whose connections may hold 64 MiB. Its memory watermark is at [`GROWTH`], and so hides no missing bound.
+/// `QUEUED` stands for the length of a queue.
 const MANIFEST: &str = "
 apiVersion: covey.io/v1alpha1
 kind: MqttCluster
@@ -22,7 +23,7 @@ metadata: {name: prod}
 spec:
   replicas: 1
   shards: 1
-  resources: {requests: {memory: 256Mi}, limits: {memory: 256Mi}}
+  resources: {requests: {memory: 256Mi}, limits: {memory: 512Mi}}
   mqtt: {maxRetainedBytes: 1Mi}
   sessions: {maxQueuedMessages: QUEUED}
   acl: {anonymous: true, anonymousRules: [{allow: [Publish, Subscribe], topics: ['#']}]}
