@@ -138,6 +138,11 @@ fn campaigns_again(node: NodeId, vote: Vote, last: LeaderId) -> bool {
     !vote.committed && (is_deposed || is_candidate)
 }
 
+/// Returns whether `vote` is for an earlier campaign of this candidate. openraft also takes over such a vote from a refusal.
+fn asks_again(candidate: LeaderId, vote: Vote) -> bool {
+    !vote.committed && vote.leader_id.node_id == candidate.node_id && vote.leader_id.term < candidate.term
+}
+
 impl Group {
     /// Waits for a failure of the node on which this replica depends, and replaces that node.
     async fn handle_failure(
@@ -263,21 +268,14 @@ impl Group {
 
     /// Answers a Pre-Vote. It is refused while this node leads, or hears a leader.
     pub(super) async fn pre_vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, Fatal<Types>> {
-        let (own, candidate) = (self.vote().await?, request.vote.leader_id);
-        // A leader that campaigns has stepped down. Its last entry shows that the request is not from before its election.
-        let has_led = request.last_log_id.is_some_and(|last| last.leader_id == own.leader_id);
-        if candidate.node_id == own.leader_id.node_id && has_led {
-            self.release(own).await?;
-        }
+        let (candidate, last_of_candidate) = (request.vote.leader_id, request.last_log_id);
+        self.release_if_stepped_down(candidate.node_id, last_of_candidate).await?;
         self.heard.await_verdict().await;
-        let last_of_candidate = request.last_log_id;
         let mut response = self.raft.pre_vote(request).await.map_err(|_| Fatal::Stopped)?;
         // The engines of a quiescent group take the lease of its leader for expired.
         let leads = self.leadership.borrow().ours && self.quiescence.has_lease();
         response.vote_granted &= !leads && !self.heard.is_recent();
-        // A candidate for which this node has voted asks again. openraft also takes over such a vote from a refusal.
-        let Vote { leader_id: voted, committed } = response.vote;
-        let is_awaited = !committed && voted.node_id == candidate.node_id && voted.term < candidate.term;
+        let is_awaited = asks_again(candidate, response.vote);
         if !response.vote_granted {
             self.refused.note(candidate.node_id);
         } else if is_awaited {
@@ -285,11 +283,23 @@ impl Group {
             sleep(TURN / 2).await;
         }
         // The candidate has lost the leader too, and cannot get this vote. Without a campaign both would wait.
-        let has_had_its_turn = *self.campaigned.lock() == Some(response.vote) && !self.heard.is_recent();
-        if last_of_candidate < response.last_log_id && (is_awaited || has_had_its_turn) {
+        if last_of_candidate < response.last_log_id && (is_awaited || self.has_had_its_turn(response.vote)) {
             self.raft.trigger().elect(true).await?;
         }
         Ok(response)
+    }
+
+    /// Stops honouring the lease of this node's leader if that is the candidate: a leader that campaigns has stepped down. Its `last`
+    /// entry shows that the request is not from before its election.
+    async fn release_if_stepped_down(&self, candidate: NodeId, last: Option<LogId>) -> Result<(), Fatal<Types>> {
+        let own = self.vote().await?;
+        let has_led = candidate == own.leader_id.node_id && last.is_some_and(|last| last.leader_id == own.leader_id);
+        if has_led { self.release(own).await } else { Ok(()) }
+    }
+
+    /// Returns whether this node has campaigned at this vote, and still hears no leader.
+    fn has_had_its_turn(&self, vote: Vote) -> bool {
+        *self.campaigned.lock() == Some(vote) && !self.heard.is_recent()
     }
 
     /// Campaigns now, and then once in `all` turns, while this node's vote is `vote`.
