@@ -148,9 +148,13 @@ async fn a_node_that_catches_up_under_pressure_has_room_for_what_the_shard_holds
     cluster.stop(1).await;
     let worker = cluster.admit(0, request("worker", 600)).await.session;
     subscribe(&worker, filter(&"x".repeat(3000))).await;
+    for other in [0, 2] {
+        cluster.links().cut(1, other);
+    }
     cluster.start(1).await;
     cluster.node(1).set_memory_pressure(true);
+    cluster.links().heal();
     cluster.lead(SHARD, 1).await;
     let MemoryUse { used, limit } = MemoryUse::read(cluster.node(1), MemoryKind::DurableSubscriptions);
-    assert!(used > BUDGET / 2 && (used..=used + BUDGET / 8).contains(&limit), "{used} of {limit}");
+    assert!(used > BUDGET / 2 && used == limit, "{used} of {limit}");
 }
