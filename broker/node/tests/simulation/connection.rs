@@ -17,10 +17,10 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::history::{ConnectionId, Event, Received, count, is_abandoned, record};
+use crate::history::{ConnectionId, Event, Received, count, counted, is_abandoned, record};
 use crate::machine::Machine;
 use crate::scheduler::{TICK, now};
-use crate::{ballast, subscription_limit, timers};
+use crate::{ballast, pressure, subscription_limit, timers};
 
 /// Interval at which the lease is read after a [`FromNode::Goodbye`]. The next epoch begins only after seconds without a lease.
 const LEASE_LOOK: Duration = Duration::from_millis(500);
@@ -242,6 +242,7 @@ fn pass_on(
                 Close::QueueFull if unacknowledged.len() > HOARDED => "workers that held too many messages",
                 // Its transient session gets large messages, and nobody acknowledges them.
                 Close::QueueFull if is_abandoned(id) => "abandoned connections with a full queue",
+                Close::MemoryLimit if counted(pressure::TIGHT_BUDGETS) > 0 => "connections above a tight budget",
                 other => panic!("connection {id} was closed: {other:?}"),
             });
             return None;

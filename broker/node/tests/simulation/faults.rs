@@ -15,6 +15,7 @@ use crate::history::{Event, count, counted, record};
 use crate::network::Link;
 use crate::operator::{LEFT, Operator};
 use crate::plan::{Plan, Subject};
+use crate::pressure::Pressure;
 use crate::scheduler::now;
 use crate::world::World;
 use crate::{ballast, departure, full_queues, knobs, recovery, retained_limit, subscription_limit, timers};
@@ -84,6 +85,7 @@ pub(crate) fn run(seed: u64, root: &Path) {
     let mut world = World::new(&plan, root);
     prepare(&mut world, &plan);
     world.pace = plan.pace;
+    world.pressure = plan.has_pressure.then(|| Pressure::new(plan.nodes));
     let mut healed = now();
     if let Some(scaling) = plan.scaling {
         world.operator = Some(Operator::new(plan.nodes, scaling.deletes_volumes));
@@ -147,6 +149,7 @@ fn prepare(world: &mut World, plan: &Plan) {
 fn heal(world: &mut World, healed: Duration) {
     world.machines.iter_mut().for_each(|machine| machine.fsyncs_left = None);
     work_for(world, healed.saturating_sub(now()));
+    world.pressure.iter_mut().for_each(Pressure::end);
 }
 
 /// Asks for a number of nodes and runs until a condition holds, under the other faults of the plan. Those end after [`SCALING`],

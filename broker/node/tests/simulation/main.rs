@@ -33,6 +33,7 @@ mod machine;
 mod network;
 mod operator;
 mod plan;
+mod pressure;
 mod probes;
 mod quiescence;
 mod recovery;
@@ -96,6 +97,7 @@ const EXPECTED: &[&str] = &[
     full_queues::CLOSED,
     retained_limit::REFUSED,
     retained_rate::DELAYS,
+    pressure::FOLLOWED,
     subscription_limit::REFUSED,
     subscription_limit::REFUSED_SHARES,
     subscription_limit::FLUSHES,

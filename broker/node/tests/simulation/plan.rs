@@ -43,6 +43,7 @@ const LONG_EVERY: u64 = 49;
 /// Number of faults that a short seed has at least.
 const MIN_FAULTS: usize = 4;
 
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
     /// Mean time of a write of the log.
@@ -65,6 +66,8 @@ pub(crate) struct Plan {
     pub(crate) small_knobs: u32,
     /// Set if retained messages have a [low rate](crate::retained_rate).
     pub(crate) has_retained_rate: bool,
+    /// Set if nodes have [memory pressure](crate::pressure) now and then, for as long as the faults last.
+    pub(crate) has_pressure: bool,
     pub(crate) subject: Option<Subject>,
     /// Set if the seed ends with the [end of all sessions](crate::departure).
     pub(crate) departs: bool,
@@ -161,6 +164,8 @@ impl Plan {
             small_knobs,
             // With small knobs a reading has many slices, and each would wait half a minute.
             has_retained_rate: !needs_usual_knobs && small_knobs == 0 && seed % 19 >= 10,
+            // Thousands of filters need more than the room that is left.
+            has_pressure: !has_ballast && seed % 23 < 8,
             subject,
             departs: seed % 11 == 4,
             faults,

@@ -16,6 +16,7 @@ use crate::machine::{Machine, Pod};
 use crate::network::Network;
 use crate::operator::Operator;
 use crate::plan::{Plan, Subject};
+use crate::pressure::Pressure;
 use crate::scheduler::{now, tick};
 use crate::{full_queues, knobs, replicas, retained_limit, retained_rate, subscription_limit};
 
@@ -42,6 +43,8 @@ pub(crate) struct World {
     pub(crate) pace: Pace,
     /// `None` while the size of the cluster is fixed.
     pub(crate) operator: Option<Operator>,
+    /// `None` unless the faults of a seed with memory pressure have begun.
+    pub(crate) pressure: Option<Pressure>,
     /// Highest term in which each group was seen with a leader.
     terms: BTreeMap<GroupId, u64>,
     has_retained_rate: bool,
@@ -73,6 +76,7 @@ impl World {
             clients: Vec::new(),
             pace: Pace::FINISH,
             operator: None,
+            pressure: None,
             terms: BTreeMap::new(),
             has_retained_rate: plan.has_retained_rate,
         };
@@ -207,6 +211,9 @@ impl World {
                 }
                 if let Some(operator) = &mut self.operator {
                     operator.look(&mut self.machines);
+                }
+                if let Some(pressure) = &mut self.pressure {
+                    pressure.look(&self.machines);
                 }
             }
         }
