@@ -9,6 +9,7 @@ pub mod budget;
 pub mod connection;
 pub mod crowding;
 pub mod events;
+pub mod eviction;
 pub mod listener;
 pub mod scheduler;
 pub mod session;

@@ -22,7 +22,7 @@ use covey_mqtt::connection::{Context, Drain, Limits};
 use covey_mqtt::listener::Listener;
 use covey_mqtt::scheduler::Class;
 use covey_mqtt::session::Sessions as _;
-use covey_node::{self as node, Identity, Membership, Node, StartOptions};
+use covey_node::{self as node, Identity, Membership, Node, NodeSessions, StartOptions};
 use covey_peer::{self as peer, Pool, Tls};
 use covey_raft::Tuning;
 use covey_supervise::{Supervisor, count_panics};
@@ -46,7 +46,7 @@ use crate::recovery;
 use crate::sampling::Sampling;
 use crate::sys;
 use crate::volume::Volume;
-use crate::watermark;
+use crate::watermark::Watermark;
 
 pub use self::error::Error;
 
@@ -343,7 +343,10 @@ impl Broker {
                 end_process_with(reason.exit_code(), &reason.to_string());
             }
         });
-        self.serve_clients(config, ordinal, &ports, &access)?;
+        let clients = self.serve_clients(config, ordinal, &ports, &access)?;
+        let watermark =
+            Watermark { node: self.node.clone(), metrics: process.metrics.clone(), clients, access: access.clone() };
+        process.spawn("memory", watermark.watch(process.stop.clone()));
         let judge = Judge {
             node: self.node.clone(),
             membership,
@@ -358,17 +361,17 @@ impl Broker {
         let volume =
             Volume { node: self.node.clone(), metrics: process.metrics.clone(), data: config.paths.data.clone() };
         process.spawn("volume", volume.watch(process.stop.clone()));
-        process.spawn("memory", watermark::watch(self.node.clone(), process.metrics.clone(), process.stop.clone()));
         Ok(())
     }
 
+    /// Starts the listeners, and returns the state that they share.
     fn serve_clients(
         &self,
         config: &Config,
         ordinal: Ordinal,
         ports: &[ClientPort],
         access: &Access,
-    ) -> Result<(), Error> {
+    ) -> Result<Arc<Context<NodeSessions, AccessGuard>>, Error> {
         let process = &self.process;
         let context = Context::new(
             Arc::new(self.node.sessions()),
@@ -395,7 +398,7 @@ impl Broker {
             let following = certificate.follow(process.stop.clone(), move || access.notify_connections());
             process.spawn("certificate of a listener", following);
         }
-        Ok(())
+        Ok(context)
     }
 
     fn serve_peers(&self, address: SocketAddr, membership: Arc<Membership>, tls: &Tls) -> Result<(), Error> {

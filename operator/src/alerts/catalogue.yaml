@@ -490,7 +490,7 @@ alerts:
   steps:
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'connection closed' | grep -e queue_full -e memory_limit; address and id of each client
   - queue_full means that more than 1,000 messages or 1 MiB waited for a transient session, and its client stopped acknowledging, stayed behind for 10 minutes, or needed more room than the memory limit of the broker gives a burst; it can also mean that a client has left a message unacknowledged until its packet id was needed again
-  - memory_limit means that all connections of the broker together hold too much; see mqtt_broker_buffered_bytes, and raise the memory limit of the brokers
+  - memory_limit means that all connections of the broker together hold too much; see mqtt_broker_buffered_bytes, which leaves out their bytes in TLS and in the kernel, and raise the memory limit of the brokers
   - give a client that must not miss messages a durable session (Session Expiry above 0, or Clean Session 0), and find out what it waits for
   avoid: Do not restart brokers; that ends all their transient sessions.
   clients: DISCONNECT 0x97 (3.1.1 clients are closed). Their wills are published.
@@ -882,7 +882,7 @@ alerts:
   clients: >-
     Nothing until the broker exceeds the watermark. From then on, a kind of state that has used up its room is refused as at its limit. A new subscription gets
     SUBACK 0x97, a CONNECT with a new durable session or a new will gets CONNACK 0x97, and a retained publish to a new topic gets 0x97.
-    Queued messages are delivered. Slow clients of that broker are disconnected sooner.
+    Queued messages are delivered. Slow clients of that broker are disconnected sooner, and so are others with large buffers if all connections hold more than an eighth of the limit.
   resolved: The panel "Memory watermark" is below {raise}, and the log says `the memory is below its watermark again` if it was above.
   panels: [Memory watermark, 'Session memory, fill', 'Retained messages, fill', Connections by broker]
 - name: MqttNodeMemoryHigh

@@ -65,7 +65,7 @@ reasons! {
         Fenced = "fenced",
         /// The queue of a transient session was full, or the client held a packet id until it was needed again.
         QueueFull = "queue_full",
-        /// The connections of the node held too much memory, and this one was behind.
+        /// The connections of the node held too much memory, and this one was behind or was evicted.
         MemoryLimit = "memory_limit",
         /// An MQTT 3.1.1 client had more unacknowledged publishes than the server holds for too long.
         PublishStalled = "publish_stalled",

@@ -11,6 +11,7 @@ use covey_codec::packet::{ConnAck, Connect, PublishProperties, Will};
 use covey_codec::{DecodeError, MqttStr, Packet, ProtocolVersion, ReasonCode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::task::unconstrained;
 use tokio::time::timeout;
 use tracing::debug;
 use uuid::Uuid;
@@ -163,12 +164,20 @@ where
     }
 }
 
-/// Waits until the budget of CONNECTs that are not admitted yet has room for `size` bytes.
+/// Waits until the budget of CONNECTs that are not admitted yet has room for `size` bytes. The kernel holds them meanwhile, so
+/// an eviction ends the wait.
 async fn reserve<N, G>(context: &Context<N, G>, size: usize) -> Result<OwnedSemaphorePermit, Refusal> {
     // The semaphore is never closed. A size beyond the whole budget waits until the connect timeout.
     let size = u32::try_from(size).unwrap_or(u32::MAX);
-    let room = Arc::clone(&context.connect_bytes).acquire_many_owned(size).await;
-    room.map_err(|closed| Refusal::silent(Rejected::Overload, closed.to_string()))
+    let detail = tokio::select! {
+        biased;
+        room = unconstrained(Arc::clone(&context.connect_bytes).acquire_many_owned(size)) => match room {
+            Ok(room) => return Ok(room),
+            Err(closed) => closed.to_string(),
+        },
+        () = context.eviction.begun() => "no room for a large connect above the memory watermark".to_owned(),
+    };
+    Err(Refusal::silent(Rejected::Overload, detail))
 }
 
 /// Returns the refusal for a CONNECT that does not parse ([MQTT-3.1.4-1]).

@@ -6,13 +6,15 @@
 
 use std::time::Duration;
 
+use covey_codec::ReasonCode;
 use tokio::task::coop::has_budget_remaining;
 use tokio::time::Instant;
 
-use super::close::Ending;
+use super::close::{Closed, Ending};
 use super::guard::Guard;
 use super::open::Connection;
 use crate::budget::{ALLOWANCE, Backlog, Charge, Records};
+use crate::eviction::Buffered;
 use crate::session::{Close, REQUESTED_FILTER_BYTES, Sessions};
 
 /// Interval at which a connection that is paused or may be behind looks at the budget. Nothing wakes it when that changes.
@@ -152,6 +154,17 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.memory.next_look = Some(Instant::now() + LOOK_EVERY);
         }
         Ok(())
+    }
+
+    /// Offers all that the connection and its stream hold to an [eviction](crate::eviction), if there is one.
+    ///
+    /// # Errors
+    /// Ends a connection that is evicted.
+    pub(super) fn check_eviction(&self, io: &impl Buffered) -> Result<(), Ending> {
+        let held = || self.memory.charge.bytes() + self.memory.backlog.bytes() + io.buffered();
+        let Some(held) = self.context.eviction.evicts(held) else { return Ok(()) };
+        let detail = format!("the node is above its memory watermark, and this connection holds about {held} bytes");
+        Err(Ending::told(Closed::MemoryLimit, ReasonCode::QuotaExceeded, detail))
     }
 
     /// Looks at the budget, if that is due.

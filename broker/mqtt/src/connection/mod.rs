@@ -83,6 +83,7 @@ use self::quota::Accounts;
 use self::refusals::{RefusalLog, for_log};
 use self::slots::{Slots, permits};
 use crate::budget::Budget;
+use crate::eviction::{Buffered, Eviction};
 use crate::scheduler::{Class, Scheduler};
 use crate::session::Sessions;
 
@@ -102,6 +103,8 @@ pub struct Context<N, G> {
     connect_bytes: Arc<Semaphore>,
     /// Unsent bytes that the kernel holds for clients that are behind.
     send_buffers: Budget,
+    /// Closes connections while the process is short of memory.
+    eviction: Eviction,
     /// The places of sockets whose clients are not admitted.
     places: Places,
     /// The rates of users, of addresses and of the listener.
@@ -132,6 +135,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
         limits: Limits,
         drain: Drain,
     ) -> Arc<Self> {
+        let eviction = Eviction::default();
         Arc::new(Self {
             slots: Slots::new(limits.max_connections),
             connect_bytes: Arc::new(permits(limits.connect_bytes_max)),
@@ -141,7 +145,8 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
             accounts: Arc::default(),
             refusals: Arc::default(),
-            closer: goodbye::Closer::new(),
+            closer: goodbye::Closer::new(eviction.clone()),
+            eviction,
             sessions,
             guard,
             observer,
@@ -159,6 +164,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             slots: self.slots.of_listener(limits.max_connections),
             connect_bytes: self.connect_bytes.clone(),
             send_buffers: self.send_buffers.clone(),
+            eviction: self.eviction.clone(),
             places: self.places.clone(),
             meters: self.meters.of_listener(listener.rates, self.limits.rates),
             flapping: self.flapping.clone(),
@@ -169,6 +175,16 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             guard,
             limits,
         })
+    }
+
+    /// Returns the eviction that all listeners of the node share.
+    pub fn eviction(&self) -> &Eviction {
+        &self.eviction
+    }
+
+    /// Sets whether the process is above its memory watermark. While it is, the send buffers of the node have a quarter of their budget.
+    pub fn set_memory_pressure(&self, is_high: bool) {
+        self.send_buffers.set_limit(self.limits.send_buffer_bytes_max / if is_high { 4 } else { 1 });
     }
 
     pub(crate) fn send_buffers(&self) -> &Budget {
@@ -211,7 +227,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
 /// Serves one client until its connection ends. Aborting the task ends the session as if the connection had broken.
 pub(crate) fn serve<IO, N, G>(io: IO, arrival: Arrival, context: Arc<Context<N, G>>) -> impl Future<Output = ()> + Send
 where
-    IO: AsyncRead + AsyncWrite + Unpin + Send,
+    IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send,
     N: Sessions,
     G: Guard,
 {
@@ -235,7 +251,7 @@ async fn accept_or_refuse<IO, N, G>(
     context: Arc<Context<N, G>>,
 ) -> Option<(IO, Box<Connection<N, G>>, CountedClient)>
 where
-    IO: AsyncRead + AsyncWrite + Unpin + Send,
+    IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send,
     N: Sessions,
     G: Guard,
 {
@@ -246,7 +262,7 @@ where
             let handshake::RefusedClient { refusal, output } = *refused;
             context.observer.rejected(refusal.rejected);
             context.refusals.write(None, refusal.rejected, &refusal.detail);
-            context.closer.say_goodbye(io, output, None).await;
+            context.closer.say_goodbye(&mut io, output, None).await;
         }
         Err(_) => context.observer.rejected(Rejected::InternalError),
     }
@@ -256,7 +272,7 @@ where
 /// Closes a connection. `ending` is `None` after a panic; the connection is then only dropped, since its state may be broken.
 async fn finish<IO, N, G>(open: Box<Connection<N, G>>, io: &mut IO, ending: Option<Ending>)
 where
-    IO: AsyncRead + AsyncWrite + Unpin + Send,
+    IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send,
     N: Sessions,
     G: Guard,
 {

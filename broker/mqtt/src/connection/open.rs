@@ -43,6 +43,7 @@ use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress};
 use super::{Context, span_of};
 use crate::budget::Backlog;
+use crate::eviction::Buffered;
 use crate::session::{Event, Session, Sessions};
 use crate::{crowding, events};
 
@@ -181,7 +182,7 @@ enum Wake {
     Event(Option<Event>),
     /// A reply is ready.
     Reply(Reply),
-    /// The access rules or the bans changed, or a listener refuses certificates that it has accepted.
+    /// [`Guard::revision`] was notified.
     Rules,
     /// A packet has passed the rates that the client shares with others.
     Admitted,
@@ -236,7 +237,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Ends the session and the stream.
-    pub(super) async fn close<IO: AsyncRead + AsyncWrite + Unpin>(
+    pub(super) async fn close<IO: AsyncRead + AsyncWrite + Buffered + Unpin>(
         mut self: Box<Self>,
         io: &mut IO,
         mut ending: Ending,
@@ -249,8 +250,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
         let closer = self.context.closer.clone();
         let (_slot, goodbye) = self.end(ending);
-        if let Some((output, committed)) = goodbye {
-            closer.say_goodbye(io, output, committed).await;
+        match goodbye {
+            Some((output, committed)) => closer.say_goodbye(io, output, committed).await,
+            None => closer.close_silently(io),
         }
     }
 
@@ -285,7 +287,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     ///
     /// # Errors
     /// Returns how the connection ends.
-    pub(super) async fn serve<IO: AsyncRead + AsyncWrite + Unpin>(
+    pub(super) async fn serve<IO: AsyncRead + AsyncWrite + Buffered + Unpin>(
         &mut self,
         io: &mut IO,
     ) -> Result<Infallible, Ending> {
@@ -296,6 +298,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let mut timer = pin!(sleep_until(Instant::now() + NO_DEADLINE));
         loop {
             let has_more = self.turn(io).await?;
+            self.check_eviction(io)?;
             // One value for the whole wait, because other threads change the node's memory. The end of the stream must not be read
             // while packets are buffered, and nothing else wakes the loop for those.
             let readable = self.is_readable();

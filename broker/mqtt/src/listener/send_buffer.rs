@@ -1,7 +1,7 @@
 //! Bounds the unsent bytes that the kernel holds for the clients of a node.
 //!
 //! The send buffer of a socket grows to 4 MiB, and counts towards the memory limit of the container. It also lets a client pause,
-//! suits the speed of its link, and is delivered after the close. So a socket may use it, but beyond [`FREE_BYTES`] only as far as a
+//! suits the speed of its link, and is delivered after a close without a reset. So a socket may use it, but beyond [`FREE_BYTES`] only as far as a
 //! budget has room. The limit is `TCP_NOTSENT_LOWAT`, which does not count the bytes in flight.
 
 use std::io::{self, IoSlice};
@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::ioctl_fionread;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf, copy, sink};
 use tokio::net::TcpStream;
@@ -18,6 +19,7 @@ use tokio::time::{Sleep, sleep, timeout};
 use tracing::debug;
 
 use crate::budget::{Budget, Charge};
+use crate::eviction::{Buffered, MIN_THRESHOLD};
 
 /// Unsent bytes that every socket may have.
 const FREE_BYTES: usize = 64 << 10;
@@ -29,7 +31,7 @@ const LINGER: Duration = Duration::from_secs(10);
 /// A client's socket whose unsent bytes are bounded.
 #[derive(Debug)]
 pub(super) struct BoundedSocket {
-    /// `None` only while it is dropped.
+    /// `None` once it is reset, and while it is dropped.
     stream: Option<TcpStream>,
     budget: Budget,
     /// Boxed, since most sockets have none.
@@ -91,19 +93,21 @@ impl BoundedSocket {
         }
     }
 
-    /// Lowers the limit to the least one at which the socket is writable. A write would not tell: the kernel appends to the last
-    /// segment at any limit.
+    /// Lowers the limit to the least one at which the socket is writable.
     fn review(&mut self) -> io::Result<()> {
         let Some(stream) = &self.stream else { return Ok(()) };
-        let (held, mut bytes) = (self.limit(), FREE_BYTES);
-        loop {
-            set_limit(stream, bytes)?;
-            if bytes >= held || poll(&mut [PollFd::new(stream, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
-                self.charge(bytes);
-                return Ok(());
-            }
-            bytes *= 2;
-        }
+        let bytes = set_least_writable_limit(stream, FREE_BYTES, self.limit())?;
+        self.charge(bytes);
+        Ok(())
+    }
+
+    /// Returns the unsent bytes, rounded up to a power of two; 0 if they are fewer than [`MIN_THRESHOLD`]. A full send buffer counts as
+    /// twice the limit.
+    fn unsent(&self, stream: &TcpStream) -> io::Result<usize> {
+        // A socket is writable below half of its limit, and the last segment can double its unsent bytes.
+        let least = set_least_writable_limit(stream, 2 * MIN_THRESHOLD, 4 * self.limit());
+        set_limit(stream, self.limit())?;
+        least.map(|least| if least > 2 * MIN_THRESHOLD { least / 2 } else { 0 })
     }
 
     /// Reviews the grant if that is due, and has the task woken for the next review.
@@ -130,6 +134,36 @@ impl BoundedSocket {
 
 fn set_limit(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     SockRef::from(stream).set_tcp_notsent_lowat(u32::try_from(bytes).unwrap_or(u32::MAX))
+}
+
+/// Sets the limit to `from`, and doubles it until the socket is writable or the limit is `to`. Returns that limit. A write would not
+/// tell: the kernel appends to the last segment at any limit.
+fn set_least_writable_limit(stream: &TcpStream, from: usize, to: usize) -> io::Result<usize> {
+    let mut bytes = from;
+    loop {
+        set_limit(stream, bytes)?;
+        if bytes >= to || poll(&mut [PollFd::new(stream, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
+            return Ok(bytes);
+        }
+        bytes *= 2;
+    }
+}
+
+impl Buffered for BoundedSocket {
+    fn buffered(&self) -> usize {
+        let Some(stream) = &self.stream else { return 0 };
+        let unread = ioctl_fionread(stream).ok().and_then(|bytes| usize::try_from(bytes).ok());
+        // After an error the next read or write ends the connection.
+        unread.unwrap_or(0) + self.unsent(stream).unwrap_or(0)
+    }
+
+    fn reset(&mut self) {
+        self.grant = None;
+        if let Some(stream) = self.stream.take() {
+            // Errors no longer matter: the connection has ended.
+            drop(stream.set_zero_linger());
+        }
+    }
 }
 
 impl AsyncRead for BoundedSocket {
@@ -251,6 +285,16 @@ mod tests {
             assert_eq!(budget.used(), 512 << 10);
             socket.shutdown().await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn a_socket_tells_its_unsent_bytes_and_keeps_its_limit() {
+        let (socket, mut client, written) = filled(&Budget::new(LIMIT)).await;
+        assert!((512 << 10..=1 << 20).contains(&socket.buffered()), "{} bytes", socket.buffered());
+        let limit = SockRef::from(socket.stream.as_ref().unwrap()).tcp_notsent_lowat().unwrap();
+        assert_eq!(limit, 512 << 10);
+        client.read_exact(&mut vec![0; written]).await.unwrap();
+        assert_eq!(socket.buffered(), 0);
     }
 
     #[tokio::test]

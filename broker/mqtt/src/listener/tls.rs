@@ -15,6 +15,9 @@ use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
+use crate::budget::Charge;
+use crate::eviction::Buffered;
+
 /// Bytes of the header of a record. The last two are the length of the rest (RFC 8446, 5.1).
 const HEADER: usize = 5;
 /// Bytes of the largest record (RFC 5246, 6.2.3). No more are read between two pieces of plaintext.
@@ -39,6 +42,10 @@ pub(super) struct Socket<IO> {
     records: Records,
     /// Token bucket for records without plaintext; `None` during the handshake.
     empty_records: Option<Bucket>,
+    /// Size of the buffer in which rustls collects records, in bytes. It shrinks only if no record is unfinished at the next read.
+    collected: usize,
+    /// For that buffer beyond its least size, and for as much plaintext.
+    charge: Charge,
 }
 
 /// Finds the ends of records in the bytes of a client.
@@ -74,8 +81,14 @@ impl Records {
 pub(super) struct Tls<IO>(TlsStream<Socket<IO>>);
 
 impl<IO> Socket<IO> {
-    pub(super) fn new(io: IO) -> Self {
-        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0, records: Records::default(), empty_records: None }
+    pub(super) fn new(io: IO, charge: Charge) -> Self {
+        let records = Records::default();
+        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0, records, empty_records: None, collected: 0, charge }
+    }
+
+    fn set_collected(&mut self, bytes: usize) {
+        self.collected = bytes.min(MAX_RECORD);
+        self.charge.set(2 * self.collected.saturating_sub(READ_BYTES));
     }
 
     /// Counts the records that had no plaintext. Returns whether the client has kept to the limits of those and of their bytes.
@@ -110,7 +123,10 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Socket<IO> {
             let reason = "the client sent too many bytes or records of tls without data";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason)));
         }
-        let in_turn = std::mem::take(&mut self.in_turn);
+        let (in_turn, unfinished) = (std::mem::take(&mut self.in_turn), self.records.arrived);
+        if unfinished == 0 {
+            self.set_collected(0);
+        }
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(READ_BYTES)));
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut part))?;
         let read = part.filled().len();
@@ -118,6 +134,8 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Socket<IO> {
         buf.advance(read);
         self.allowed = self.allowed.saturating_sub(read);
         self.in_turn = in_turn + read;
+        let collected = self.collected.max(unfinished + read);
+        self.set_collected(collected);
         Poll::Ready(Ok(()))
     }
 }
@@ -148,6 +166,18 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tls<IO> {
             reader.consume(count);
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+/// Records that wait for a full socket do not count. The kernel then holds several times as much.
+impl<IO: Buffered> Buffered for Tls<IO> {
+    fn buffered(&self) -> usize {
+        let (socket, _) = self.0.get_ref();
+        socket.charge.bytes() + socket.io.buffered()
+    }
+
+    fn reset(&mut self) {
+        self.0.get_mut().0.io.reset();
     }
 }
 
@@ -199,6 +229,7 @@ mod tests {
     use tokio_rustls::{TlsAcceptor, TlsConnector, client};
 
     use super::*;
+    use crate::eviction::Eviction;
     use crate::listener::certificate::tests::trusted;
 
     async fn connected() -> (client::TlsStream<DuplexStream>, Tls<DuplexStream>) {
@@ -207,7 +238,8 @@ mod tests {
         client.enable_secret_extraction = true;
         let acceptor = TlsAcceptor::from(Arc::clone(&certificate.material(None).unwrap().config));
         let dialling = TlsConnector::from(Arc::new(client)).connect("broker".try_into().unwrap(), near);
-        let (client, server) = tokio::join!(dialling, acceptor.accept(Socket::new(far)));
+        let (client, server) =
+            tokio::join!(dialling, acceptor.accept(Socket::new(far, Eviction::default().tls_charge())));
         (client.unwrap(), Tls::new(server.unwrap()))
     }
 
@@ -220,6 +252,23 @@ mod tests {
         let mut reading = pin!(server.read_exact(&mut all));
         assert!(reading.as_mut().now_or_never().is_none(), "it has read everything in one turn");
         assert_eq!(reading.await.unwrap(), 200_000);
+    }
+
+    #[tokio::test]
+    async fn the_buffer_of_a_large_record_is_charged_until_no_record_is_unfinished() {
+        let (mut client, mut server) = connected().await;
+        let is_waiting = |server: &mut Tls<_>| pin!(server.read_u8()).now_or_never().is_none();
+        for (size, rest) in [(16_000, &[][..]), (1000, &[]), (16_000, &[23])] {
+            client.write_all(&vec![7; size]).await.unwrap();
+            client.flush().await.unwrap();
+            client.get_mut().0.write_all(rest).await.unwrap();
+            server.read_u8().await.unwrap();
+            assert_eq!(server.buffered() > size, size > READ_BYTES, "{} for {size}", server.buffered());
+            server.read_exact(&mut vec![0; size - 1]).await.unwrap();
+            // The first poll may only yield.
+            assert!(is_waiting(&mut server) && is_waiting(&mut server));
+            assert_eq!(server.buffered() > 0, !rest.is_empty());
+        }
     }
 
     #[tokio::test]

@@ -21,6 +21,7 @@ use super::proxy;
 use super::tls::{Socket, Tls};
 use super::web_socket::{self, WebSocket};
 use crate::connection::{self, Arrival, Context, Guard, Rejected};
+use crate::eviction::Buffered;
 use crate::scheduler::Class;
 use crate::session::Sessions;
 
@@ -119,7 +120,7 @@ impl Transport {
     }
 
     /// Serves a client from its first byte to the end of its connection.
-    pub(crate) fn serve<IO: AsyncRead + AsyncWrite + Unpin + Send, N: Sessions, G: Guard>(
+    pub(crate) fn serve<IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send, N: Sessions, G: Guard>(
         self: Arc<Self>,
         socket: IO,
         arrival: Arrival,
@@ -186,8 +187,8 @@ impl Transport {
         let channel = match &self.certificate {
             None => Channel::Left(socket),
             Some(certificate) => {
-                let begun =
-                    LazyConfigAcceptor::new(Acceptor::default(), Socket::new(socket)).await.map_err(Refused::Tls)?;
+                let socket = Socket::new(socket, context.eviction().tls_charge());
+                let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(Refused::Tls)?;
                 let material =
                     certificate.material(begun.client_hello().server_name()).ok_or(Refused::NoCertificate)?;
                 let config = Arc::clone(&material.config);

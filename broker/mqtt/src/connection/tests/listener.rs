@@ -25,7 +25,7 @@ async fn dial(address: std::net::SocketAddr, version: ProtocolVersion) -> Client
     client
 }
 
-fn bind(bench: &Bench, transport: Transport) -> Listener<Node, Rules> {
+pub(super) fn bind(bench: &Bench, transport: Transport) -> Listener<Node, Rules> {
     let any = "127.0.0.1:0".parse().unwrap();
     Listener::bind(any, transport, Arc::clone(&bench.context), bench.clients.clone()).unwrap()
 }
@@ -38,7 +38,7 @@ fn behind_a_proxy(bench: &Bench) -> std::net::SocketAddr {
     address
 }
 
-async fn until(what: &str, is_true: impl Fn() -> bool) {
+pub(super) async fn until(what: &str, is_true: impl Fn() -> bool) {
     let waiting = async {
         while !is_true() {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -19,7 +19,7 @@ use crate::session::Event;
 
 const LARGE: usize = 100_000;
 
-fn bench() -> Bench {
+pub(super) fn bench() -> Bench {
     Bench::with(Limits { max_packet_size: 256 << 10, held_bytes_max: 1 << 20, receive_maximum: 64, ..limits() })
 }
 
@@ -31,7 +31,7 @@ fn a_connection_keeps_its_size_class() {
 }
 
 /// Charges the budget of the node this many times, and a byte more.
-fn others(bench: &Bench, times: usize) -> Charge {
+pub(super) fn others(bench: &Bench, times: usize) -> Charge {
     bench.fake.backlog.node().charge((times << 20) + 1)
 }
 
@@ -39,11 +39,11 @@ fn used(bench: &Bench) -> usize {
     bench.fake.backlog.node().used()
 }
 
-fn message(id: u16, size: usize) -> Packet {
+pub(super) fn message(id: u16, size: usize) -> Packet {
     Packet::Publish(Publish { payload: vec![7; size].into(), ..publish(QoS::AtLeastOnce, id) })
 }
 
-fn encoded(packet: &Packet) -> BytesMut {
+pub(super) fn encoded(packet: &Packet) -> BytesMut {
     let mut bytes = BytesMut::new();
     encode(packet, V5, &mut bytes).unwrap();
     bytes

@@ -6,6 +6,7 @@ mod client_limits;
 mod counts;
 mod deliver;
 mod end;
+mod eviction;
 mod exchanges;
 mod fake;
 mod flush;

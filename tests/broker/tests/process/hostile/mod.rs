@@ -10,6 +10,7 @@ mod crowds;
 mod hoards;
 mod outage;
 mod probe;
+mod stalled;
 mod subscribers;
 mod target;
 
