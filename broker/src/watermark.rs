@@ -1,7 +1,6 @@
 //! Watches the memory of the process. Above a watermark the node lowers its limits (docs/adr/0081-memory-watermark.md), and the connections
 //! that hold the most bytes are closed (docs/adr/0082-client-eviction.md).
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use tracing::{info, warn};
 
 use crate::access::Access;
 use crate::adapters::AccessGuard;
-use crate::metrics::{Metrics, gauge_value};
+use crate::metrics::{Metrics, SocketMemory, anonymous_bytes, gauge_value};
 
 /// The watermark in eighths of `resources.limits.memory`. The other three are for queues, for buffers, for checkpoints, and
 /// for the code and the sockets, which the kernel charges to the container too.
@@ -73,7 +72,7 @@ impl Memory {
         self.room(watermark).max(tolerated)
     }
 
-    /// Returns what the connections have to free; `None` if nothing. The threshold falls as the memory grows, so the largest
+    /// Returns the bytes to free and the threshold; `None` if there is no excess. The threshold falls as the memory grows, so the largest
     /// connections go first. It is halved `further` times more.
     fn demand(self, watermark: u64, further: u64) -> Option<Demand> {
         let above = (self.anonymous + self.sockets).saturating_sub(watermark);
@@ -86,7 +85,7 @@ impl Memory {
     }
 }
 
-/// What one look remembers for the next.
+/// The state of an eviction between two readings of the memory.
 #[derive(Debug)]
 struct Progress {
     /// Connections that were evicted.
@@ -131,9 +130,9 @@ impl Watermark {
         // The budget of the connections is an eighth of the memory limit.
         let watermark = self.node.config().mqtt.max_buffered_bytes.saturating_mul(WATERMARK_EIGHTHS);
         self.metrics.node.memory_watermark_bytes.set(gauge_value(watermark));
-        let (statistics, mut was_high, mut progress) = (cgroup_statistics(), false, Progress::new());
+        let (sockets, mut was_high, mut progress) = (SocketMemory::find(), false, Progress::new());
         loop {
-            let memory = self.read(statistics.clone()).await;
+            let memory = self.read(sockets.clone()).await;
             self.metrics.node.memory_anonymous_bytes.set(gauge_value(memory.anonymous));
             let is_high = is_high(memory.anonymous, watermark, was_high);
             if std::mem::replace(&mut was_high, is_high) != is_high {
@@ -151,10 +150,9 @@ impl Watermark {
     }
 
     /// Reads the memory. What the kernel does not report counts as 0.
-    async fn read(&self, statistics: Option<PathBuf>) -> Memory {
-        let sockets = match statistics {
-            // The kernel takes a lock for this file that all cgroups share.
-            Some(path) => tokio::task::spawn_blocking(move || socket_bytes(&path)).await.ok().flatten(),
+    async fn read(&self, sockets: Option<SocketMemory>) -> Memory {
+        let sockets = match sockets {
+            Some(sockets) => tokio::task::spawn_blocking(move || sockets.bytes()).await.ok().flatten(),
             None => None,
         };
         let buffers = (self.node.buffered_bytes() + self.clients.eviction().tls_bytes()) as u64;
@@ -183,27 +181,6 @@ impl Watermark {
             );
         }
     }
-}
-
-/// Returns the resident memory of the process that no file backs, in bytes.
-fn anonymous_bytes() -> Option<u64> {
-    // proc_pid_statm(5): all pages, the resident ones, and those of them that files back.
-    let text = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let mut pages = text.split(' ').skip(1).map(str::parse::<u64>);
-    let (resident, backed) = (pages.next()?.ok()?, pages.next()?.ok()?);
-    Some(resident.saturating_sub(backed) * rustix::param::page_size() as u64)
-}
-
-/// Returns the path of `memory.stat` of the cgroup of this process; `None` without cgroup v2. Version 1 does not charge sockets to the memory limit.
-fn cgroup_statistics() -> Option<PathBuf> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    Some(Path::new("/sys/fs/cgroup").join(group).join("memory.stat")).filter(|path| path.exists())
-}
-
-/// Returns the bytes of socket buffers that a cgroup is charged.
-fn socket_bytes(statistics: &Path) -> Option<u64> {
-    std::fs::read_to_string(statistics).ok()?.lines().find_map(|line| line.strip_prefix("sock "))?.parse().ok()
 }
 
 /// Returns whether the process is under pressure. The gap between the two thresholds keeps the limits from changing at each look.

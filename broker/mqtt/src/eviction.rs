@@ -14,7 +14,7 @@ use crate::budget::{Budget, Charge};
 /// Lowest threshold, in bytes. A connection that holds less is never evicted.
 pub const MIN_THRESHOLD: usize = 4 << 10;
 
-/// What the connections of a node have to free.
+/// The number of bytes that a node must free, and the size of the connections that it may close for that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Demand {
     /// Bytes from which on a connection is closed. Less than [`MIN_THRESHOLD`] counts as that.

@@ -60,7 +60,7 @@ fn unreadable(error: impl std::error::Error + Send + Sync + 'static) -> StoreErr
     StoreError::Decode(Box::new(error))
 }
 
-/// What a shard held when memory became short.
+/// The size of each kind of state in a shard when the memory pressure began.
 #[derive(Debug)]
 pub(super) struct ShardBaselines {
     pub sessions: Baseline,

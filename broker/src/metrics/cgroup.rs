@@ -93,6 +93,27 @@ impl Found {
     }
 }
 
+/// The socket buffers that the kernel charges to the control group of this process.
+#[derive(Debug, Clone)]
+pub(crate) struct SocketMemory {
+    folder: PathBuf,
+}
+
+impl SocketMemory {
+    /// Returns `None` without version 2. Version 1 does not charge sockets to the memory limit.
+    pub(crate) fn find() -> Option<Self> {
+        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let version_2 = groups.lines().find(|line| line.starts_with("0::"))?;
+        let folder = folders(version_2, Path::new("/sys/fs/cgroup"), "memory").into_iter().next()?;
+        folder.join("memory.stat").exists().then_some(Self { folder })
+    }
+
+    /// Returns their bytes. This can block, because the kernel takes a lock that all groups share.
+    pub(crate) fn bytes(&self) -> Option<u64> {
+        value(&text(&self.folder, "memory.stat")?, "sock ")
+    }
+}
+
 /// Returns the directories of this process's control group and its ancestors, innermost first: each may set a limit.
 /// Inside a container the outer part of the path often does not exist.
 fn folders(groups: &str, sys: &Path, controller: &str) -> Vec<PathBuf> {

@@ -17,10 +17,12 @@ use covey_supervise::sleep_period;
 use prometheus::{Error, Registry, TextEncoder};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::cgroup::SocketMemory;
 pub use self::label::{
     AclAction, AclResult, Check, DropReason, Family, Family2, Kicked, Label, PacketType, SessionKind, SessionState,
 };
 pub use self::parts::{Access, Clients, Cluster, Group, Messages, Node, Raft, Sessions, Storage, Subscribers};
+pub(crate) use self::process::anonymous_bytes;
 use self::register::Registrar;
 
 /// Interval at which the lag of the runtime is measured.

@@ -105,6 +105,11 @@ fn resident_bytes() -> Option<u64> {
     kilobytes(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }
 
+/// Returns the resident memory of the process that no file backs, in bytes.
+pub(crate) fn anonymous_bytes() -> Option<u64> {
+    kilobytes(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
+}
+
 /// Returns the value of a line such as `VmRSS:  1234 kB`, in bytes.
 pub(super) fn kilobytes(text: &str, key: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(key))?;

@@ -62,6 +62,7 @@ impl Closer {
         ended: Option<BoxFuture<'static, ()>>,
     ) {
         if let Some(ended) = ended {
+            // The stream closes also if the end is not committed in time.
             timeout(END_TIMEOUT, ended).await.ok();
         }
         // Asked first, since a stream that is shut down cannot tell.

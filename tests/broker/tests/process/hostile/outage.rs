@@ -82,6 +82,7 @@ async fn publishers_to_a_shard_without_a_majority_neither_exhaust_a_broker_nor_d
     let (pid, target) = (local.pid(0)?, Target { streams: vec![local.address(0)], ..Target::default() });
     let (calm, before) = (p99().await?, resident(pid)?);
 
+    // The attackers never return, so the timeout is their only end.
     timeout(time, join_all((0..ATTACKERS).map(|attacker| attack(&target, attacker)))).await.ok();
     let (during, peak, sent) = (p99().await?, memory(pid, "VmHWM:")?, target.answered.load(Ordering::Relaxed));
     println!("p99 {calm:.2?} before, {during:.2?} during; {sent} messages sent; peak {} KiB", peak >> 10);

@@ -130,6 +130,7 @@ async fn attack(stall: Stall, limit: u64) -> Result<()> {
     let mut streams: Vec<_> = connecting.buffer_unordered(32).try_collect().await?;
     if stall == Stall::Downloads {
         for _ in 0..8 {
+            // The broker may evict the publisher. The check of the log below fails if too little was published.
             drop(scene.publish_news().await);
             sleep(time / 8).await;
         }
