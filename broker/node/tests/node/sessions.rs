@@ -138,23 +138,18 @@ async fn qos_1_behind_a_large_qos_0_message_is_acknowledged() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// The runtime has one thread, so the commit cannot end before all messages are published.
+#[tokio::test]
 async fn qos_0_that_waits_behind_a_commit_is_bounded_and_counted() {
     let cluster = TestCluster::formed(1).await;
     let publisher = cluster.connect(0, "publisher", 0).await;
     let large = "x".repeat(600 << 10);
-    // On a busy machine the commit can be over before enough is published.
-    for _ in 0..50 {
-        let retained = publisher.session.publish(Message { retain: true, ..message("kept", "x") }, None);
-        for _ in 0..20 {
-            drop(publisher.session.publish(Message { qos: QoS::AtMostOnce, ..message("news", &large) }, None));
-        }
-        retained.await;
-        if cluster.counts.unrouted.load(Ordering::Relaxed) > 0 {
-            return;
-        }
+    let retained = publisher.session.publish(Message { retain: true, ..message("kept", "x") }, None);
+    for _ in 0..20 {
+        drop(publisher.session.publish(Message { qos: QoS::AtMostOnce, ..message("news", &large) }, None));
     }
-    panic!("everything was routed");
+    retained.await;
+    assert!(cluster.counts.unrouted.load(Ordering::Relaxed) > 0, "everything was routed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
