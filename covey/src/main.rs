@@ -68,11 +68,16 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    // Before anything is allocated. Huge pages keep free memory resident, and it counts towards the limit (docs/sizing.md#huge-pages).
+    let small_pages = rustix::thread::disable_transparent_huge_pages(true);
     let cli = Cli::parse();
     let logging = match Logging::start(Settings { filter: cli.log, json: cli.log_json }) {
         Ok(logging) => logging,
         Err(error) => return fail(&error),
     };
+    if let Err(error) = small_pages {
+        tracing::debug!(%error, "failed to disable transparent huge pages");
+    }
     let runtime = match scheduler().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),

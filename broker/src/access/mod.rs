@@ -317,7 +317,7 @@ impl Access {
         self.inner.revision.subscribe()
     }
 
-    /// Makes all connections check their rights, their certificates and the demand of an eviction again.
+    /// Makes all connections check their rights and their certificates again.
     pub fn notify_connections(&self) {
         self.inner.revision.send_modify(|_| {});
     }

@@ -94,7 +94,7 @@ impl Found {
 }
 
 /// The socket buffers that the kernel charges to the control group of this process.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct SocketMemory {
     folder: PathBuf,
 }

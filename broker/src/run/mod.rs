@@ -344,9 +344,8 @@ impl Broker {
             }
         });
         let clients = self.serve_clients(config, ordinal, &ports, &access)?;
-        let watermark =
-            Watermark { node: self.node.clone(), metrics: process.metrics.clone(), clients, access: access.clone() };
-        process.spawn("memory", watermark.watch(process.stop.clone()));
+        let watermark = Watermark { node: self.node.clone(), metrics: process.metrics.clone(), clients };
+        process.spawn("memory", watermark.watch());
         let judge = Judge {
             node: self.node.clone(),
             membership,

@@ -12,6 +12,7 @@ use covey_contract::rate::network;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::eviction::Footprint;
 use crate::listener::certificate::ClientCertificate;
 
 /// One address may take the places divided by this.
@@ -31,14 +32,16 @@ pub(crate) struct Arrival {
     pub(crate) place: Place,
     /// Counts the client while it is connected.
     pub(crate) clients: ClientCount,
+    /// The memory that the client takes.
+    pub(crate) footprint: Arc<Footprint>,
 }
 
 impl Arrival {
-    /// Releases the place, and counts the client until the returned value is dropped.
-    pub(super) fn admit(self) -> CountedClient {
-        let Self { place, clients, .. } = self;
+    /// Releases the place, and counts the client until the [`CountedClient`] is dropped.
+    pub(super) fn admit(self) -> (CountedClient, Arc<Footprint>) {
+        let Self { place, clients, footprint, .. } = self;
         drop(place);
-        clients.enter()
+        (clients.enter(), footprint)
     }
 }
 

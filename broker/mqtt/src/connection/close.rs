@@ -5,6 +5,7 @@
 //! for every accepted socket.
 
 use std::borrow::Cow;
+use std::io::ErrorKind;
 
 use covey_codec::{DecodeError, ProtocolVersion, ReasonCode};
 
@@ -80,7 +81,7 @@ reasons! {
     /// Reason why a socket was closed without a successful CONNACK.
     Rejected {
         /// Too many sockets are open, large CONNECTs exceed their memory budget, too many password checks are queued,
-        /// or the address failed too often.
+        /// the address failed too often, or the client is evicted.
         Overload = "overload",
         /// The maximum number of connections is reached.
         ConnectionLimit = "connection_limit",
@@ -180,7 +181,10 @@ impl From<DecodeError> for Ending {
 
 impl From<std::io::Error> for Ending {
     fn from(error: std::io::Error) -> Self {
-        Self::silent(Closed::Lost, error.to_string())
+        match error.kind() {
+            ErrorKind::OutOfMemory => Self::told(Closed::MemoryLimit, ReasonCode::QuotaExceeded, error.to_string()),
+            _ => Self::silent(Closed::Lost, error.to_string()),
+        }
     }
 }
 
@@ -231,6 +235,7 @@ impl Refusal {
 
 impl From<std::io::Error> for Refusal {
     fn from(error: std::io::Error) -> Self {
-        Self::silent(Rejected::Lost, error.to_string())
+        let is_evicted = error.kind() == ErrorKind::OutOfMemory;
+        Self::silent(if is_evicted { Rejected::Overload } else { Rejected::Lost }, error.to_string())
     }
 }

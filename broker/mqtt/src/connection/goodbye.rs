@@ -2,8 +2,6 @@
 //!
 //! Closing a socket with unread bytes resets the connection, and the peer may lose what it has not read. So the node discards what still
 //! arrives. No rate of a client counts those bytes, so all connections that are closing share one.
-//!
-//! During an [eviction](crate::eviction) no stream lingers, and one that may hold bytes is reset. The kernel would keep them for minutes.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,12 +12,11 @@ use std::time::Duration;
 use covey_contract::rate::Rate;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::task::{unconstrained, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use super::shared_rate::{Cost, SharedRate, Unit};
 use super::wire::Output;
-use crate::eviction::{Buffered, Eviction, MIN_THRESHOLD};
 
 /// Time to send the last packet and for the peer to close.
 const LINGER: Duration = Duration::from_secs(1);
@@ -36,28 +33,20 @@ const READ: usize = 16 << 10;
 #[derive(Debug, Clone)]
 pub(super) struct Closer {
     discards: Arc<SharedRate>,
-    eviction: Eviction,
 }
 
 impl Closer {
-    pub(super) fn new(eviction: Eviction) -> Self {
-        Self { discards: SharedRate::full(DISCARD_RATE, Unit::Bytes, Instant::now()), eviction }
-    }
-
-    /// Prepares the close of a stream that takes no more bytes.
-    pub(super) fn close_silently(&self, io: &mut impl Buffered) {
-        if self.eviction.is_active() {
-            io.reset();
-        }
+    pub(super) fn new() -> Self {
+        Self { discards: SharedRate::full(DISCARD_RATE, Unit::Bytes, Instant::now()) }
     }
 
     /// Writes the remaining bytes, closes the writing side and reads until the peer closes, for at most [`LINGER`].
     ///
     /// Waits for `ended` first, for at most [`END_TIMEOUT`]. A peer that has sent a WebSocket close frame or closed its writing
     /// side may still wait for the close, so the end of its stream does not shorten that wait.
-    pub(super) async fn say_goodbye<IO: AsyncRead + AsyncWrite + Buffered + Unpin>(
+    pub(super) async fn say_goodbye<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        io: &mut IO,
+        mut io: IO,
         mut output: Output,
         ended: Option<BoxFuture<'static, ()>>,
     ) {
@@ -65,23 +54,13 @@ impl Closer {
             // The stream closes also if the end is not committed in time.
             timeout(END_TIMEOUT, ended).await.ok();
         }
-        // Asked first, since a stream that is shut down cannot tell.
-        let holds_bytes = self.eviction.is_active().then(|| output.len() + io.buffered() >= MIN_THRESHOLD);
         let farewell = async {
-            // Not cut short by the end of the task's turn, because an eviction gives it only one poll.
-            unconstrained(poll_fn(|cx| output.poll_write(io, cx))).await?;
+            poll_fn(|cx| output.poll_write(&mut io, cx)).await?;
             io.shutdown().await?;
-            self.read_to_end(io).await
+            self.read_to_end(&mut io).await
         };
         // Errors no longer matter: the connection has ended.
-        let needs_reset = tokio::select! {
-            biased;
-            _ = timeout(LINGER, farewell) => holds_bytes.unwrap_or(false),
-            () = self.eviction.begun() => holds_bytes.unwrap_or(true),
-        };
-        if needs_reset {
-            io.reset();
-        }
+        drop(timeout(LINGER, farewell).await);
     }
 
     /// Discards what the peer sends until it closes.

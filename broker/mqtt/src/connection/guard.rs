@@ -58,8 +58,7 @@ pub trait Guard: Send + Sync + 'static {
     fn ban_of_address(&self, peer: IpAddr) -> Option<String>;
 
     /// Returns a receiver of the revision. It is notified whenever the result of [`Guard::refresh`], of [`Guard::ban_of`] or of
-    /// an access check may have changed, when a listener refuses certificates of connected clients, and during an
-    /// [eviction](crate::eviction).
+    /// an access check may have changed, and when a listener refuses certificates of connected clients.
     fn revision(&self) -> watch::Receiver<u64>;
 
     /// Keeps a denial for people who ask why a client is refused.

@@ -3,6 +3,7 @@
 //! [`accept`] is called once per socket, by the connection task. Invariant: CONNECT is handled only when it is
 //! complete, and packets after it, except AUTH, only when a successful CONNACK was queued ([MQTT-3.1.4-6]).
 
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,6 @@ use covey_codec::packet::{ConnAck, Connect, PublishProperties, Will};
 use covey_codec::{DecodeError, MqttStr, Packet, ProtocolVersion, ReasonCode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::task::unconstrained;
 use tokio::time::timeout;
 use tracing::debug;
 use uuid::Uuid;
@@ -53,7 +53,7 @@ where
     let mut input = Input::new(context.limits.max_packet_size, context.limits.connect_size_max);
     let mut client_max = None;
     let answer = async {
-        let (mut connect, room) = first_packet(io, &mut input, context).await?;
+        let (mut connect, room) = unless_evicted(first_packet(io, &mut input, context), arrival).await?;
         let version = connect.protocol_version;
         client_max = connect.properties.maximum_packet_size;
         let mut output = Output::new(version, client_max);
@@ -164,20 +164,12 @@ where
     }
 }
 
-/// Waits until the budget of CONNECTs that are not admitted yet has room for `size` bytes. The kernel holds them meanwhile, so
-/// an eviction ends the wait.
+/// Waits until the budget of CONNECTs that are not admitted yet has room for `size` bytes.
 async fn reserve<N, G>(context: &Context<N, G>, size: usize) -> Result<OwnedSemaphorePermit, Refusal> {
     // The semaphore is never closed. A size beyond the whole budget waits until the connect timeout.
     let size = u32::try_from(size).unwrap_or(u32::MAX);
-    let detail = tokio::select! {
-        biased;
-        room = unconstrained(Arc::clone(&context.connect_bytes).acquire_many_owned(size)) => match room {
-            Ok(room) => return Ok(room),
-            Err(closed) => closed.to_string(),
-        },
-        () = context.eviction.begun() => "no room for a large connect above the memory watermark".to_owned(),
-    };
-    Err(Refusal::silent(Rejected::Overload, detail))
+    let room = Arc::clone(&context.connect_bytes).acquire_many_owned(size).await;
+    room.map_err(|closed| Refusal::silent(Rejected::Overload, closed.to_string()))
 }
 
 /// Returns the refusal for a CONNECT that does not parse ([MQTT-3.1.4-1]).
@@ -210,8 +202,9 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     tracing::Span::current().record("client_id", tracing::field::display(for_log(&client_id)));
     // Subscribed before the rules are read, so that no change of them is missed.
     let revision = context.guard.revision();
-    let (principal, last_data) =
-        unless_drained(handshake.authenticate(connect, &client_id, context), version, &context.drain).await?;
+    let arrival = handshake.arrival;
+    let login = unless_evicted(handshake.authenticate(connect, &client_id, context), arrival);
+    let (principal, last_data) = unless_drained(login, version, &context.drain).await?;
     let (slot, admitted_under) = (take_slot()?, *revision.borrow());
     let principal = refreshed(principal, &revision, &client_id, &*context.guard, version)?;
     let (will, seat) = check_user(connect, &*principal, &client_id, context)?;
@@ -298,6 +291,15 @@ async fn unless_drained<T>(
     tokio::select! {
         done = step => done,
         () = drain.turn() => Err(Refusal::answered(ReasonCode::ServerUnavailable, version, "node is stopping")),
+    }
+}
+
+/// Refuses the client if it is evicted before this step is done. So one that has lost its socket takes over no session.
+async fn unless_evicted<T>(step: impl Future<Output = Result<T, Refusal>>, arrival: &Arrival) -> Result<T, Refusal> {
+    tokio::select! {
+        biased;
+        evicted = poll_fn(|cx| arrival.footprint.poll_evicted(cx)) => Err(evicted.into()),
+        done = step => done,
     }
 }
 

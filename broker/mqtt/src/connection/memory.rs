@@ -6,15 +6,14 @@
 
 use std::time::Duration;
 
-use covey_codec::ReasonCode;
 use tokio::task::coop::has_budget_remaining;
 use tokio::time::Instant;
 
-use super::close::{Closed, Ending};
+use super::close::Ending;
 use super::guard::Guard;
 use super::open::Connection;
 use crate::budget::{ALLOWANCE, Backlog, Charge, Records};
-use crate::eviction::Buffered;
+use crate::eviction::Footprint;
 use crate::session::{Close, REQUESTED_FILTER_BYTES, Sessions};
 
 /// Interval at which a connection that is paused or may be behind looks at the budget. Nothing wakes it when that changes.
@@ -156,15 +155,17 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    /// Offers all that the connection and its stream hold to an [eviction](crate::eviction), if there is one.
+    /// Tells an [eviction](crate::eviction) how much memory the end of the connection would free.
     ///
     /// # Errors
     /// Ends a connection that is evicted.
-    pub(super) fn check_eviction(&self, io: &impl Buffered) -> Result<(), Ending> {
-        let held = || self.memory.charge.bytes() + self.memory.backlog.bytes() + io.buffered();
-        let Some(held) = self.context.eviction.evicts(held) else { return Ok(()) };
-        let detail = format!("the node is above its memory watermark, and this connection holds about {held} bytes");
-        Err(Ending::told(Closed::MemoryLimit, ReasonCode::QuotaExceeded, detail))
+    pub(super) fn update_footprint(&self, footprint: &Footprint) -> Result<(), Ending> {
+        // The room of a large packet takes no memory until its bytes arrive.
+        let unused = self.input.reserved().saturating_sub(self.input.unfinished());
+        // Each receiver counts a shared payload in full. The budget closes the clients for which more than the allowance waits.
+        let waiting = self.memory.backlog.bytes().min(ALLOWANCE);
+        footprint.set_buffers(self.memory.charge.bytes().saturating_sub(unused) + waiting, unused);
+        Ok(footprint.check()?)
     }
 
     /// Looks at the budget, if that is due.

@@ -83,7 +83,7 @@ use self::quota::Accounts;
 use self::refusals::{RefusalLog, for_log};
 use self::slots::{Slots, permits};
 use crate::budget::Budget;
-use crate::eviction::{Buffered, Eviction};
+use crate::eviction::{Eviction, Footprint};
 use crate::scheduler::{Class, Scheduler};
 use crate::session::Sessions;
 
@@ -135,7 +135,6 @@ impl<N: Sessions, G: Guard> Context<N, G> {
         limits: Limits,
         drain: Drain,
     ) -> Arc<Self> {
-        let eviction = Eviction::default();
         Arc::new(Self {
             slots: Slots::new(limits.max_connections),
             connect_bytes: Arc::new(permits(limits.connect_bytes_max)),
@@ -145,8 +144,8 @@ impl<N: Sessions, G: Guard> Context<N, G> {
             flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
             accounts: Arc::default(),
             refusals: Arc::default(),
-            closer: goodbye::Closer::new(eviction.clone()),
-            eviction,
+            closer: goodbye::Closer::new(),
+            eviction: Eviction::default(),
             sessions,
             guard,
             observer,
@@ -227,7 +226,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
 /// Serves one client until its connection ends. Aborting the task ends the session as if the connection had broken.
 pub(crate) fn serve<IO, N, G>(io: IO, arrival: Arrival, context: Arc<Context<N, G>>) -> impl Future<Output = ()> + Send
 where
-    IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send,
+    IO: AsyncRead + AsyncWrite + Unpin + Send,
     N: Sessions,
     G: Guard,
 {
@@ -237,9 +236,11 @@ where
     let handshake =
         Box::pin(scheduler.proceed(Class::Handshake, accept_or_refuse(io, arrival, context).instrument(span)));
     async move {
-        let Some((mut io, mut open, _counted)) = handshake.await else { return };
+        let Some((mut io, mut open, (_counted, footprint))) = handshake.await else { return };
         let user = scheduler.user(open.principal.name());
-        let served = scheduler.proceed(user, caught("connection", open.serve(&mut io))).await;
+        footprint.set_user(user);
+        let served = scheduler.proceed(user, caught("connection", open.serve(&mut io, &footprint))).await;
+        footprint.set_buffers(0, 0);
         Box::pin(scheduler.proceed(user, finish(open, &mut io, served.ok().and_then(Result::err)))).await;
     }
 }
@@ -249,9 +250,9 @@ async fn accept_or_refuse<IO, N, G>(
     mut io: IO,
     arrival: Arrival,
     context: Arc<Context<N, G>>,
-) -> Option<(IO, Box<Connection<N, G>>, CountedClient)>
+) -> Option<(IO, Box<Connection<N, G>>, (CountedClient, Arc<Footprint>))>
 where
-    IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send,
+    IO: AsyncRead + AsyncWrite + Unpin + Send,
     N: Sessions,
     G: Guard,
 {
@@ -262,7 +263,7 @@ where
             let handshake::RefusedClient { refusal, output } = *refused;
             context.observer.rejected(refusal.rejected);
             context.refusals.write(None, refusal.rejected, &refusal.detail);
-            context.closer.say_goodbye(&mut io, output, None).await;
+            context.closer.say_goodbye(io, output, None).await;
         }
         Err(_) => context.observer.rejected(Rejected::InternalError),
     }
@@ -272,7 +273,7 @@ where
 /// Closes a connection. `ending` is `None` after a panic; the connection is then only dropped, since its state may be broken.
 async fn finish<IO, N, G>(open: Box<Connection<N, G>>, io: &mut IO, ending: Option<Ending>)
 where
-    IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send,
+    IO: AsyncRead + AsyncWrite + Unpin + Send,
     N: Sessions,
     G: Guard,
 {

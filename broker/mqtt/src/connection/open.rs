@@ -5,7 +5,7 @@
 //! not read, and its keep alive does not run meanwhile.
 
 use std::convert::Infallible;
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ use super::slots::Slot;
 use super::wire::{Input, Output, Progress, offer, peek_read, progress};
 use super::{Context, span_of};
 use crate::budget::Backlog;
-use crate::eviction::Buffered;
+use crate::eviction::Footprint;
 use crate::session::{Event, Session, Sessions};
 use crate::{crowding, events};
 
@@ -182,7 +182,7 @@ enum Wake {
     Event(Option<Event>),
     /// A reply is ready.
     Reply(Reply),
-    /// [`Guard::revision`] was notified.
+    /// The access rules or the bans changed, or a listener refuses certificates that it has accepted.
     Rules,
     /// A packet has passed the rates that the client shares with others.
     Admitted,
@@ -237,7 +237,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Ends the session and the stream.
-    pub(super) async fn close<IO: AsyncRead + AsyncWrite + Buffered + Unpin>(
+    pub(super) async fn close<IO: AsyncRead + AsyncWrite + Unpin>(
         mut self: Box<Self>,
         io: &mut IO,
         mut ending: Ending,
@@ -250,9 +250,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
         let closer = self.context.closer.clone();
         let (_slot, goodbye) = self.end(ending);
-        match goodbye {
-            Some((output, committed)) => closer.say_goodbye(io, output, committed).await,
-            None => closer.close_silently(io),
+        if let Some((output, committed)) = goodbye {
+            closer.say_goodbye(io, output, committed).await;
         }
     }
 
@@ -287,9 +286,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     ///
     /// # Errors
     /// Returns how the connection ends.
-    pub(super) async fn serve<IO: AsyncRead + AsyncWrite + Buffered + Unpin>(
+    pub(super) async fn serve<IO: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         io: &mut IO,
+        footprint: &Footprint,
     ) -> Result<Infallible, Ending> {
         let context = Arc::clone(&self.context);
         self.revoke_subscriptions();
@@ -298,7 +298,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let mut timer = pin!(sleep_until(Instant::now() + NO_DEADLINE));
         loop {
             let has_more = self.turn(io).await?;
-            self.check_eviction(io)?;
+            self.update_footprint(footprint)?;
             // One value for the whole wait, because other threads change the node's memory. The end of the stream must not be read
             // while packets are buffered, and nothing else wakes the loop for those.
             let readable = self.is_readable();
@@ -321,6 +321,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                     revision = &mut rules => { rules.set(changed(revision)); Wake::Rules }
                     () = Pace::admission(self.pace.as_deref_mut()) => Wake::Admitted,
                     () = &mut leave => Wake::Leave,
+                    evicted = poll_fn(|cx| footprint.poll_evicted(cx)) => return Err(evicted.into()),
                     () = &mut timer => Wake::Timer,
                 };
                 self.memory.backlog.set_busy(true);

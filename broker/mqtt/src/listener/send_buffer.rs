@@ -4,35 +4,40 @@
 //! suits the speed of its link, and is delivered after a close without a reset. So a socket may use it, but beyond [`FREE_BYTES`] only as far as a
 //! budget has room. The limit is `TCP_NOTSENT_LOWAT`, which does not count the bytes in flight.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::net::Shutdown;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::ioctl_fionread;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf, copy, sink};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::{Sleep, sleep, timeout};
 use tracing::debug;
 
+use super::has_descriptor_beyond;
 use crate::budget::{Budget, Charge};
-use crate::eviction::{Buffered, MIN_THRESHOLD};
+use crate::eviction::{Eviction, Footprint, MIN_BYTES};
 
 /// Unsent bytes that every socket may have.
 const FREE_BYTES: usize = 64 << 10;
 /// Interval at which a socket finds out how much of its grant it still needs.
 const REVIEW_AFTER: Duration = Duration::from_secs(1);
-/// Time for which the bytes of a grant are still sent after the close.
+/// Time for which unsent bytes are still sent after the close.
 const LINGER: Duration = Duration::from_secs(10);
+/// Eighths of the file descriptors beyond which no socket lingers. The others are for open connections.
+const LINGER_EIGHTHS: u64 = 4;
 
-/// A client's socket whose unsent bytes are bounded.
+/// A client's socket whose unsent bytes are bounded. Once the client is [evicted](crate::eviction), reads fail, and so do writes that would wait.
 #[derive(Debug)]
 pub(super) struct BoundedSocket {
-    /// `None` once it is reset, and while it is dropped.
-    stream: Option<TcpStream>,
+    /// Has the socket.
+    footprint: Arc<Footprint>,
     budget: Budget,
     /// Boxed, since most sockets have none.
     grant: Option<Box<Grant>>,
@@ -48,15 +53,15 @@ struct Grant {
 }
 
 impl BoundedSocket {
-    pub(super) fn new(stream: TcpStream, budget: Budget) -> Self {
+    pub(super) fn new(stream: TcpStream, budget: Budget, eviction: &Eviction) -> Self {
         if let Err(error) = set_limit(&stream, FREE_BYTES) {
             debug!(%error, "failed to limit the send buffer of a client socket");
         }
-        Self { stream: Some(stream), budget, grant: None }
+        Self { footprint: eviction.register(Some(stream)), budget, grant: None }
     }
 
-    fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    pub(super) fn footprint(&self) -> &Arc<Footprint> {
+        &self.footprint
     }
 
     fn limit(&self) -> usize {
@@ -71,7 +76,8 @@ impl BoundedSocket {
 
     /// Doubles the limit until the socket takes bytes. Returns `None`, and keeps the limit, if the send buffer or the budget ends before.
     fn write_with_grant(&mut self, slices: &[IoSlice<'_>]) -> io::Result<Option<usize>> {
-        let Some(stream) = &self.stream else { return Ok(None) };
+        let footprint = Arc::clone(&self.footprint);
+        let stream = &*footprint.socket()?;
         let (socket, held) = (SockRef::from(stream), self.limit());
         let (most, mut bytes) = (socket.send_buffer_size()?, held);
         loop {
@@ -93,21 +99,20 @@ impl BoundedSocket {
         }
     }
 
-    /// Lowers the limit to the least one at which the socket is writable.
+    /// Lowers the limit to the least one at which the socket is writable. A write would not tell: the kernel appends to the last
+    /// segment at any limit.
     fn review(&mut self) -> io::Result<()> {
-        let Some(stream) = &self.stream else { return Ok(()) };
-        let bytes = set_least_writable_limit(stream, FREE_BYTES, self.limit())?;
-        self.charge(bytes);
-        Ok(())
-    }
-
-    /// Returns the unsent bytes, rounded up to a power of two; 0 if they are fewer than [`MIN_THRESHOLD`]. A full send buffer counts as
-    /// twice the limit.
-    fn unsent(&self, stream: &TcpStream) -> io::Result<usize> {
-        // A socket is writable below half of its limit, and the last segment can double its unsent bytes.
-        let least = set_least_writable_limit(stream, 2 * MIN_THRESHOLD, 4 * self.limit());
-        set_limit(stream, self.limit())?;
-        least.map(|least| if least > 2 * MIN_THRESHOLD { least / 2 } else { 0 })
+        let footprint = Arc::clone(&self.footprint);
+        let stream = &*footprint.socket()?;
+        let (held, mut bytes) = (self.limit(), FREE_BYTES);
+        loop {
+            set_limit(stream, bytes)?;
+            if bytes >= held || poll(&mut [PollFd::new(stream, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
+                self.charge(bytes);
+                return Ok(());
+            }
+            bytes *= 2;
+        }
     }
 
     /// Reviews the grant if that is due, and has the task woken for the next review.
@@ -136,40 +141,12 @@ fn set_limit(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     SockRef::from(stream).set_tcp_notsent_lowat(u32::try_from(bytes).unwrap_or(u32::MAX))
 }
 
-/// Sets the limit to `from`, and doubles it until the socket is writable or the limit is `to`. Returns that limit. A write would not
-/// tell: the kernel appends to the last segment at any limit.
-fn set_least_writable_limit(stream: &TcpStream, from: usize, to: usize) -> io::Result<usize> {
-    let mut bytes = from;
-    loop {
-        set_limit(stream, bytes)?;
-        if bytes >= to || poll(&mut [PollFd::new(stream, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
-            return Ok(bytes);
-        }
-        bytes *= 2;
-    }
-}
-
-impl Buffered for BoundedSocket {
-    fn buffered(&self) -> usize {
-        let Some(stream) = &self.stream else { return 0 };
-        let unread = ioctl_fionread(stream).ok().and_then(|bytes| usize::try_from(bytes).ok());
-        // After an error the next read or write ends the connection.
-        unread.unwrap_or(0) + self.unsent(stream).unwrap_or(0)
-    }
-
-    fn reset(&mut self) {
-        self.grant = None;
-        if let Some(stream) = self.stream.take() {
-            // Errors no longer matter: the connection has ended.
-            drop(stream.set_zero_linger());
-        }
-    }
-}
-
 impl AsyncRead for BoundedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.footprint.check()?;
         self.review_if_due(cx)?;
-        self.stream()?.poll_read(cx, buf)
+        let read = Pin::new(&mut *self.footprint.socket()?).poll_read(cx, buf);
+        if read.is_ready() { read } else { self.footprint.poll_evicted(cx).map(Err) }
     }
 }
 
@@ -185,69 +162,97 @@ impl AsyncWrite for BoundedSocket {
     ) -> Poll<io::Result<usize>> {
         self.review_if_due(cx)?;
         let written = match slices {
-            [one] => self.stream()?.poll_write(cx, one),
-            _ => self.stream()?.poll_write_vectored(cx, slices),
+            [one] => Pin::new(&mut *self.footprint.socket()?).poll_write(cx, one),
+            _ => Pin::new(&mut *self.footprint.socket()?).poll_write_vectored(cx, slices),
         };
         // A task that has only used up its turn needs no grant.
         if written.is_ready() || !tokio::task::coop::has_budget_remaining() {
             return written;
         }
         // The task is registered now, and is woken when the socket is below its limit.
-        self.write_with_grant(slices)?.map_or(Poll::Pending, |written| Poll::Ready(Ok(written)))
+        match self.write_with_grant(slices)? {
+            Some(written) => Poll::Ready(Ok(written)),
+            None => self.footprint.poll_evicted(cx).map(Err),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {
         true
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream()?.poll_flush(cx)
+    /// A socket has nothing to flush.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.end_reviews()?;
-        self.stream()?.poll_shutdown(cx)
+        Pin::new(&mut *self.footprint.socket()?).poll_shutdown(cx)
     }
 }
 
 impl Drop for BoundedSocket {
-    /// The kernel would keep the bytes of a grant for minutes. They stay charged for [`LINGER`], and are then discarded.
+    /// The kernel would keep unsent bytes for minutes, out of the reach of an eviction. So a socket that has some stays open for a while.
     fn drop(&mut self) {
         let Ok(runtime) = Handle::try_current() else { return };
+        if !self.footprint.has_unsent(MIN_BYTES) {
+            return;
+        }
         // Errors no longer matter: the connection has ended.
         drop(self.end_reviews());
-        let (Some(mut stream), Some(grant)) = (self.stream.take(), self.grant.take()) else { return };
-        runtime.spawn(async move {
-            let until_broken = async {
-                stream.shutdown().await?;
-                copy(&mut (&mut stream).take(FREE_BYTES as u64), &mut sink()).await?;
-                // A client that has closed its side may still read.
-                std::future::pending::<io::Result<()>>().await
-            };
-            drop(timeout(LINGER, until_broken).await);
-            drop(stream.set_zero_linger());
-            drop((stream, grant));
-        });
+        let may_linger = |socket: &TcpStream| {
+            !has_descriptor_beyond(socket, LINGER_EIGHTHS) && SockRef::from(socket).shutdown(Shutdown::Write).is_ok()
+        };
+        if !self.footprint.is_evicted() && self.footprint.socket().is_ok_and(|socket| may_linger(&socket)) {
+            runtime.spawn(linger(Arc::clone(&self.footprint), self.grant.take()));
+        } else {
+            self.footprint.reset_unless_empty();
+        }
     }
+}
+
+/// Keeps a closed socket and its grant until the client has all bytes, for at most [`LINGER`] or until an eviction. Then discards the rest.
+async fn linger(footprint: Arc<Footprint>, grant: Option<Box<Grant>>) {
+    footprint.set_tls_bytes(0);
+    let delivered = async {
+        while footprint.has_unsent(1) {
+            sleep(REVIEW_AFTER).await;
+        }
+    };
+    tokio::select! {
+        _ = timeout(LINGER, delivered) => {}
+        _ = poll_fn(|cx| footprint.poll_evicted(cx)) => {}
+    }
+    footprint.reset_unless_empty();
+    drop(grant);
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use rustix::io::fcntl_dupfd_cloexec;
+    use rustix::process::{Resource, getrlimit};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio::task::coop::unconstrained;
 
     use super::*;
+    use crate::eviction::Demand;
 
     const LIMIT: usize = 400 << 10;
+    const ALL: Demand = Demand { excess: usize::MAX, tolerated: 0 };
 
     /// Writes to a new client that does not read, until the socket takes no more. Returns both ends and the bytes that it took.
     async fn filled(budget: &Budget) -> (BoundedSocket, TcpStream, usize) {
+        filled_under(budget, &Eviction::default()).await
+    }
+
+    async fn filled_under(budget: &Budget, eviction: &Eviction) -> (BoundedSocket, TcpStream, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let accepted = listener.accept().await.unwrap().0;
         accepted.writable().await.unwrap();
-        let (mut socket, mut written) = (BoundedSocket::new(accepted, budget.clone()), 0);
+        let (mut socket, mut written) = (BoundedSocket::new(accepted, budget.clone(), eviction), 0);
         while let Some(bytes) = unconstrained(socket.write(&[7; 1024])).now_or_never() {
             written += bytes.unwrap();
         }
@@ -288,16 +293,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_tells_its_unsent_bytes_and_keeps_its_limit() {
-        let (socket, mut client, written) = filled(&Budget::new(LIMIT)).await;
-        assert!((512 << 10..=1 << 20).contains(&socket.buffered()), "{} bytes", socket.buffered());
-        let limit = SockRef::from(socket.stream.as_ref().unwrap()).tcp_notsent_lowat().unwrap();
-        assert_eq!(limit, 512 << 10);
-        client.read_exact(&mut vec![0; written]).await.unwrap();
-        assert_eq!(socket.buffered(), 0);
-    }
-
-    #[tokio::test]
     async fn the_bytes_of_a_grant_are_sent_after_the_close() {
         let (socket, mut client, written) = filled(&Budget::new(LIMIT)).await;
         client.shutdown().await.unwrap();
@@ -316,5 +311,55 @@ mod tests {
         sleep(LINGER).await;
         assert_eq!(budget.used(), 0);
         assert_eq!(client.read_to_end(&mut vec![]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    }
+
+    #[tokio::test]
+    async fn a_closed_socket_can_be_evicted_until_its_client_has_all_bytes() {
+        let (budget, eviction) = (Budget::new(LIMIT), Eviction::default());
+        // Only the first gets a grant.
+        let sockets = [filled_under(&budget, &eviction).await, filled_under(&budget, &eviction).await];
+        let (socket, mut reader, written) = filled_under(&budget, &eviction).await;
+        drop(socket);
+        let clients = sockets.map(|(_closed, client, _)| client);
+        assert_eq!(reader.read_to_end(&mut vec![]).await.unwrap(), written);
+        let released = async {
+            while eviction.census().clients > 2 {
+                sleep(REVIEW_AFTER / 10).await;
+            }
+        };
+        timeout(LINGER / 2, released).await.expect("a socket without bytes lingers");
+        assert_eq!(eviction.evict(ALL), 2);
+        for mut client in clients {
+            assert_eq!(client.read_to_end(&mut vec![]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        }
+    }
+
+    #[tokio::test]
+    async fn no_socket_lingers_on_the_upper_half_of_the_file_descriptors() {
+        let budget = Budget::new(LIMIT);
+        let (socket, mut client, _) = filled(&budget).await;
+        let limit = getrlimit(Resource::Nofile).current.unwrap();
+        let upper = fcntl_dupfd_cloexec(&*socket.footprint.socket().unwrap(), (limit / 2 + 8).try_into().unwrap());
+        *socket.footprint.socket().unwrap() = TcpStream::from_std(upper.unwrap().into()).unwrap();
+        drop(socket);
+        assert_eq!(budget.used(), 0);
+        assert_eq!(client.read_to_end(&mut vec![]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    }
+
+    #[tokio::test]
+    async fn an_eviction_wakes_a_task_that_waits_to_read_or_to_write() {
+        for is_reading in [true, false] {
+            // It gets no grant, whose timer would wake the task too.
+            let (budget, eviction) = (Budget::new(0), Eviction::default());
+            let _others = budget.charge(1);
+            let (mut socket, _client, _) = filled_under(&budget, &eviction).await;
+            let task = tokio::spawn(async move {
+                if is_reading { socket.read_u8().await.map(drop) } else { socket.write_all(&vec![7; 8 << 20]).await }
+            });
+            tokio::task::yield_now().await;
+            assert_eq!(eviction.evict(ALL), 1);
+            let ended = timeout(Duration::from_secs(10), task).await.expect("the task was not woken");
+            assert_eq!(ended.unwrap().unwrap_err().kind(), io::ErrorKind::OutOfMemory);
+        }
     }
 }

@@ -7,6 +7,7 @@
 use std::io::{self, BufRead as _, IoSlice};
 use std::num::NonZeroU32;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,8 +16,7 @@ use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
-use crate::budget::Charge;
-use crate::eviction::Buffered;
+use crate::eviction::Footprint;
 
 /// Bytes of the header of a record. The last two are the length of the rest (RFC 8446, 5.1).
 const HEADER: usize = 5;
@@ -44,8 +44,9 @@ pub(super) struct Socket<IO> {
     empty_records: Option<Bucket>,
     /// Size of the buffer in which rustls collects records, in bytes. It shrinks only if no record is unfinished at the next read.
     collected: usize,
-    /// For that buffer beyond its least size, and for as much plaintext.
-    charge: Charge,
+    /// Counts that buffer beyond its least size, and as much plaintext. Records that wait for a full socket do not count: the kernel
+    /// then holds several times as much.
+    footprint: Arc<Footprint>,
 }
 
 /// Finds the ends of records in the bytes of a client.
@@ -81,14 +82,14 @@ impl Records {
 pub(super) struct Tls<IO>(TlsStream<Socket<IO>>);
 
 impl<IO> Socket<IO> {
-    pub(super) fn new(io: IO, charge: Charge) -> Self {
+    pub(super) fn new(io: IO, footprint: Arc<Footprint>) -> Self {
         let records = Records::default();
-        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0, records, empty_records: None, collected: 0, charge }
+        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0, records, empty_records: None, collected: 0, footprint }
     }
 
     fn set_collected(&mut self, bytes: usize) {
         self.collected = bytes.min(MAX_RECORD);
-        self.charge.set(2 * self.collected.saturating_sub(READ_BYTES));
+        self.footprint.set_tls_bytes(2 * self.collected.saturating_sub(READ_BYTES));
     }
 
     /// Counts the records that had no plaintext. Returns whether the client has kept to the limits of those and of their bytes.
@@ -169,18 +170,6 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tls<IO> {
     }
 }
 
-/// Records that wait for a full socket do not count. The kernel then holds several times as much.
-impl<IO: Buffered> Buffered for Tls<IO> {
-    fn buffered(&self) -> usize {
-        let (socket, _) = self.0.get_ref();
-        socket.charge.bytes() + socket.io.buffered()
-    }
-
-    fn reset(&mut self) {
-        self.0.get_mut().0.io.reset();
-    }
-}
-
 /// Implements [`AsyncWrite`] by a field. A write first waits for `$writable`, if that method is named.
 macro_rules! write_to {
     ($wrapper:ident, $field:tt $(, $writable:ident)?) => {
@@ -219,8 +208,6 @@ write_to!(Tls, 0, poll_writable);
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
     use futures::FutureExt as _;
     use rustls::{ClientConfig, ConnectionTrafficSecrets};
@@ -239,7 +226,7 @@ mod tests {
         let acceptor = TlsAcceptor::from(Arc::clone(&certificate.material(None).unwrap().config));
         let dialling = TlsConnector::from(Arc::new(client)).connect("broker".try_into().unwrap(), near);
         let (client, server) =
-            tokio::join!(dialling, acceptor.accept(Socket::new(far, Eviction::default().tls_charge())));
+            tokio::join!(dialling, acceptor.accept(Socket::new(far, Eviction::default().register(None))));
         (client.unwrap(), Tls::new(server.unwrap()))
     }
 
@@ -257,17 +244,18 @@ mod tests {
     #[tokio::test]
     async fn the_buffer_of_a_large_record_is_charged_until_no_record_is_unfinished() {
         let (mut client, mut server) = connected().await;
+        let footprint = Arc::clone(&server.0.get_ref().0.footprint);
         let is_waiting = |server: &mut Tls<_>| pin!(server.read_u8()).now_or_never().is_none();
         for (size, rest) in [(16_000, &[][..]), (1000, &[]), (16_000, &[23])] {
             client.write_all(&vec![7; size]).await.unwrap();
             client.flush().await.unwrap();
             client.get_mut().0.write_all(rest).await.unwrap();
             server.read_u8().await.unwrap();
-            assert_eq!(server.buffered() > size, size > READ_BYTES, "{} for {size}", server.buffered());
+            assert_eq!(footprint.tls_bytes() > size, size > READ_BYTES, "{} for {size}", footprint.tls_bytes());
             server.read_exact(&mut vec![0; size - 1]).await.unwrap();
             // The first poll may only yield.
             assert!(is_waiting(&mut server) && is_waiting(&mut server));
-            assert_eq!(server.buffered() > 0, !rest.is_empty());
+            assert_eq!(footprint.tls_bytes() > 0, !rest.is_empty());
         }
     }
 

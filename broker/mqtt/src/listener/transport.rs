@@ -21,7 +21,6 @@ use super::proxy;
 use super::tls::{Socket, Tls};
 use super::web_socket::{self, WebSocket};
 use crate::connection::{self, Arrival, Context, Guard, Rejected};
-use crate::eviction::Buffered;
 use crate::scheduler::Class;
 use crate::session::Sessions;
 
@@ -83,14 +82,20 @@ impl Refused {
         }
     }
 
-    fn reason(&self) -> Rejected {
-        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-        let is_lost = |error: &io::Error| matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof);
+    fn io_error(&self) -> Option<&io::Error> {
         match self {
-            Self::Proxy(error) | Self::Tls(error) if is_lost(error) => Rejected::Lost,
-            Self::WebSocket(error) if matches!(&**error, tungstenite::Error::Io(error) if is_lost(error)) => {
-                Rejected::Lost
-            }
+            Self::Proxy(error) | Self::Tls(error) => Some(error),
+            Self::WebSocket(error) if let tungstenite::Error::Io(error) = &**error => Some(error),
+            _ => None,
+        }
+    }
+
+    fn reason(&self) -> Rejected {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, OutOfMemory, UnexpectedEof};
+        let kind = self.io_error().map(io::Error::kind);
+        match self {
+            _ if matches!(kind, Some(BrokenPipe | ConnectionReset | UnexpectedEof)) => Rejected::Lost,
+            _ if kind == Some(OutOfMemory) => Rejected::Overload,
             Self::Tls(_) => Rejected::Tls,
             Self::Proxy(_) | Self::WebSocket(_) => Rejected::BadProtocol,
             Self::Banned(_) => Rejected::Banned,
@@ -120,7 +125,7 @@ impl Transport {
     }
 
     /// Serves a client from its first byte to the end of its connection.
-    pub(crate) fn serve<IO: AsyncRead + AsyncWrite + Buffered + Unpin + Send, N: Sessions, G: Guard>(
+    pub(crate) fn serve<IO: AsyncRead + AsyncWrite + Unpin + Send, N: Sessions, G: Guard>(
         self: Arc<Self>,
         socket: IO,
         arrival: Arrival,
@@ -187,7 +192,7 @@ impl Transport {
         let channel = match &self.certificate {
             None => Channel::Left(socket),
             Some(certificate) => {
-                let socket = Socket::new(socket, context.eviction().tls_charge());
+                let socket = Socket::new(socket, Arc::clone(&arrival.footprint));
                 let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(Refused::Tls)?;
                 let material =
                     certificate.material(begun.client_hello().server_name()).ok_or(Refused::NoCertificate)?;

@@ -68,11 +68,14 @@ async fn sockets(address: &str, count: usize, bytes: &[u8]) -> Result<Vec<TcpStr
     Ok(sockets)
 }
 
-/// A dependency once took 28 MiB for tables that nothing read (docs/adr/0051-openraft-release.md).
+/// A dependency once took 28 MiB for tables that nothing read (docs/adr/0051-openraft-release.md), and huge pages took as much.
 #[tokio::test]
 async fn a_broker_without_clients_has_allocated_little() -> Result<()> {
     let folder = folder().await?;
-    let local = Local::start(&manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
+    let mut command = tokio::process::Command::new(binary()?);
+    // jemalloc then asks for huge pages, which many kernels use without being asked.
+    command.env("_RJEM_MALLOC_CONF", "thp:always,metadata_thp:always");
+    let local = Local::start_by(command, &manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
     let allocated = memory(local.pid(0)?, "RssAnon:")?;
     assert!(allocated < 20 << 20, "{} KiB", allocated >> 10);
     local.stop().await

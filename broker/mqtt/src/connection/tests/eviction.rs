@@ -3,15 +3,15 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use covey_codec::{Packet, QoS, ReasonCode};
-use tokio::io::AsyncReadExt as _;
+use covey_codec::packet::Connect;
+use covey_codec::{MqttStr, Packet, QoS, ReasonCode};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::client::{Client, connect};
 use super::counts::Count;
 use super::deliver::delivery;
-use super::handshake::{bench_for_large_connects, large};
 use super::listener::{bind, until};
 use super::memory::{bench, encoded, message, others};
 use super::{Bench, SECOND, V5};
@@ -20,19 +20,23 @@ use crate::eviction::Demand;
 use crate::listener::Transport;
 use crate::session::Event;
 
-/// Sets the threshold and wakes the connections, as a broker does.
-fn evict(bench: &Bench, threshold: usize) {
-    bench.context.eviction().set(Some(Demand { threshold, excess: usize::MAX }));
-    bench.rules.notify();
+/// Evicts one client, if all together hold more than `tolerated` bytes. Returns whether it did.
+fn evict(bench: &Bench, tolerated: usize) -> bool {
+    bench.context.eviction().evict(Demand { excess: 1, tolerated }) == 1
 }
 
-/// Returns a client on a real socket with a small receive buffer, and a second handle of that socket.
-async fn on_a_socket(bench: &Bench) -> (Client, TcpStream) {
-    let (listener, socket) = (bind(bench, Transport::default()), TcpSocket::new_v4().unwrap());
+/// Returns a socket with a small receive buffer that is connected to a new listener.
+async fn dial(bench: &Bench, transport: Transport) -> TcpStream {
+    let (listener, socket) = (bind(bench, transport), TcpSocket::new_v4().unwrap());
     let address = listener.local_addr().unwrap();
     tokio::spawn(listener.run());
     socket.set_recv_buffer_size(4096).unwrap();
-    let socket = socket.connect(address).await.unwrap().into_std().unwrap();
+    socket.connect(address).await.unwrap()
+}
+
+/// Returns a client on a real socket, and a second handle of that socket.
+async fn on_a_socket(bench: &Bench) -> (Client, TcpStream) {
+    let socket = dial(bench, Transport::default()).await.into_std().unwrap();
     let [first, second] = [socket.try_clone().unwrap(), socket].map(|socket| TcpStream::from_std(socket).unwrap());
     let mut client = Client::new(first, V5);
     client.send(Packet::Connect(Box::new(connect(V5)))).await;
@@ -40,67 +44,59 @@ async fn on_a_socket(bench: &Bench) -> (Client, TcpStream) {
     (client, second)
 }
 
-/// Evicts from `threshold` on until the client is closed.
-async fn until_evicted(bench: &Bench, threshold: usize) {
-    until("the client is evicted", || {
-        evict(bench, threshold);
-        bench.context.eviction().count() == 1
-    })
-    .await;
+/// Returns the CONNECT of the user `ann`.
+fn ann(client_id: &str) -> Connect {
+    let (username, password) = (Some(MqttStr::new("ann").unwrap()), Some("secret".into()));
+    Connect { username, password, ..Connect::new(V5, MqttStr::new(client_id).unwrap()) }
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_connections_that_have_reached_the_threshold_are_closed() {
+async fn the_clients_of_the_largest_user_are_closed_first_and_small_ones_never() {
     let (bench, packet) = (bench(), encoded(&message(1, 16_000)));
     let mut clients = Vec::new();
-    for bytes in [3000, 7000, 9000] {
-        let mut client = bench.connect(V5).await;
+    // In the reverse order of their eviction.
+    for (is_ann, bytes) in [(false, 3000), (false, 6000), (true, 8000), (false, 7000)] {
+        let mut client = bench.connect_with(if is_ann { ann("worker") } else { connect(V5) }).await;
         client.send_bytes(&packet[..bytes]).await;
         clients.push(client);
     }
     sleep(SECOND).await;
-    for threshold in [8000, 1] {
-        evict(&bench, threshold);
+    for _ in 0..3 {
+        assert!(evict(&bench, 0));
         assert_eq!(clients.pop().unwrap().expect_end(ReasonCode::QuotaExceeded).await, Duration::ZERO);
-        clients.last_mut().unwrap().expect_silence(60 * SECOND).await;
+        clients.last_mut().unwrap().expect_silence(10 * SECOND).await;
     }
-    bench.context.eviction().set(None);
-    clients[0].send_bytes(&packet[3000..15_000]).await;
-    clients[0].expect_silence(60 * SECOND).await;
+    assert!(!evict(&bench, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_further_connection_is_closed_once_the_excess_is_freed() {
-    let (bench, mut clients) = (bench(), Vec::new());
-    for _ in 0..4 {
-        let mut client = bench.connect(V5).await;
-        client.send_bytes(&encoded(&message(1, 16_000))[..9000]).await;
-        clients.push(client);
-    }
-    sleep(SECOND).await;
-    bench.context.eviction().set(Some(Demand { threshold: 8000, excess: 10_000 }));
-    sleep(60 * SECOND).await;
-    assert_eq!((bench.clients.get(), bench.context.eviction().count()), (2, 2));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_connection_that_grows_to_the_threshold_is_closed_without_a_sweep() {
+async fn publishes_that_wait_for_the_cluster_count() {
     let bench = bench();
     let mut client = bench.connect(V5).await;
-    evict(&bench, 8000);
-    client.send(message(1, 7000)).await;
-    client.expect_ack(Packet::PubAck, 1, ReasonCode::Success).await;
     bench.fake.set(|state| state.hold = true);
     client.send_all([message(2, 7000), message(3, 7000)]).await;
+    sleep(SECOND).await;
+    assert!(evict(&bench, 13_000));
     assert_eq!(client.expect_end(ReasonCode::QuotaExceeded).await, Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_that_wait_for_a_connection_count() {
+async fn messages_that_wait_for_a_connection_count_up_to_its_allowance() {
     let bench = bench();
-    let (mut client, _queued) = (bench.connect(V5).await, bench.fake.backlog.admit(9000).unwrap());
-    evict(&bench, 8000);
+    let (mut client, _queued) = (bench.connect(V5).await, bench.fake.backlog.admit(900_000).unwrap());
+    client.ping().await;
+    assert!(!evict(&bench, 17_000) && evict(&bench, 16_000));
     assert_eq!(client.expect_end(ReasonCode::QuotaExceeded).await, Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_unused_room_of_a_large_packet_does_not_count() {
+    let bench = bench();
+    let mut client = bench.connect(V5).await;
+    client.send_bytes(&encoded(&message(1, 200_000))[..40_000]).await;
+    sleep(SECOND).await;
+    assert!((160_000..161_000).contains(&bench.context.eviction().census().reserved_bytes));
+    assert!(!evict(&bench, 60_000) && evict(&bench, 40_000));
 }
 
 #[tokio::test]
@@ -109,50 +105,53 @@ async fn a_socket_with_unsent_bytes_in_the_kernel_is_reset() {
     let (_client, mut socket) = on_a_socket(&bench).await;
     bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 50_000))).await;
     socket.peek(&mut [0]).await.unwrap();
-    until_evicted(&bench, 32 << 10).await;
+    until("the client is evicted", || evict(&bench, 32 << 10)).await;
     assert_eq!(socket.read_to_end(&mut vec![]).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    until("its end is counted", || bench.counts.has(Count::Closed(Closed::MemoryLimit))).await;
 }
 
 #[tokio::test]
-async fn a_socket_with_unread_bytes_in_the_kernel_is_evicted() {
+async fn a_client_that_is_not_read_is_evicted_for_its_bytes_in_the_kernel() {
     let bench = bench();
     let ((mut client, _socket), _others) = (on_a_socket(&bench).await, others(&bench, 1));
     // The connection reads at most 32 KiB of a packet that has no room.
     client.send_bytes(&encoded(&message(1, 200_000))[..60_000]).await;
-    until_evicted(&bench, 50_000).await;
+    until("the client is evicted", || evict(&bench, 50_000)).await;
+    until("its end is counted", || bench.counts.has(Count::Closed(Closed::MemoryLimit))).await;
+}
+
+#[tokio::test]
+async fn a_client_with_an_empty_socket_reads_why_it_is_evicted() {
+    let bench = bench();
+    let ((mut client, _socket), _queued) = (on_a_socket(&bench).await, bench.fake.backlog.admit(9000).unwrap());
+    client.ping().await;
+    assert!(evict(&bench, 0));
     client.expect_end(ReasonCode::QuotaExceeded).await;
 }
 
 #[tokio::test]
-async fn a_full_socket_is_reset_at_its_close_only_during_an_eviction() {
-    for is_evicting in [true, false] {
-        let bench = bench();
-        let ((_client, mut socket), _others) = (on_a_socket(&bench).await, others(&bench, 2));
-        bench.context.eviction().set(is_evicting.then_some(Demand { threshold: usize::MAX, excess: 1 }));
-        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 8 << 20))).await;
-        until("the client is closed", || bench.counts.has(Count::Closed(Closed::MemoryLimit))).await;
-        assert_eq!(socket.read_exact(&mut vec![0; 32 << 10]).await.is_err(), is_evicting);
-    }
+async fn a_socket_that_waits_for_its_login_is_reset_and_gets_no_session() {
+    let bench = bench();
+    let mut socket = dial(&bench, Transport::default()).await;
+    socket.write_all(&encoded(&Packet::Connect(Box::new(ann("slow"))))).await.unwrap();
+    socket.write_all(&vec![0; 50_000]).await.unwrap();
+    until("the login has begun", || bench.rules.peer.lock().is_some()).await;
+    until("the client is evicted", || evict(&bench, 40_000)).await;
+    assert_eq!(socket.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    until("it is counted", || !bench.counts.all().is_empty()).await;
+    assert_eq!(bench.counts.all(), [Count::Rejected(Rejected::Overload)]);
 }
 
 #[tokio::test]
-async fn a_client_that_holds_nothing_is_served_and_closed_in_order() {
-    let bench = bench();
-    let (mut client, _socket) = on_a_socket(&bench).await;
-    evict(&bench, 1);
-    client.ping().await;
-    client.send(Packet::PingResp).await;
-    client.expect_end(ReasonCode::ProtocolError).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_eviction_ends_the_wait_of_a_large_connect_and_no_socket_lingers() {
-    let bench = bench_for_large_connects(4500);
-    let mut client = bench.socket(V5);
-    client.send_bytes(&large(V5, 5000)).await;
-    client.expect_silence(SECOND).await;
-    let began = Instant::now();
-    evict(&bench, 1 << 20);
-    bench.all_over().await;
-    assert_eq!((began.elapsed(), bench.counts.all()), (Duration::ZERO, vec![Count::Rejected(Rejected::Overload)]));
+async fn an_evicted_handshake_counts_as_overload() {
+    let web_socket = Some(covey_contract::config::WebSocket::default());
+    for transport in [Transport::default(), Transport { web_socket, ..Transport::default() }] {
+        let bench = bench();
+        let mut socket = dial(&bench, transport).await;
+        until("it is accepted", || bench.context.eviction().census().clients == 1).await;
+        // On this thread the task cannot read the bytes first.
+        socket.write_all(&[0; 10_000]).await.unwrap();
+        assert!((0..1_000_000).any(|_| evict(&bench, 0)));
+        until("it is counted", || bench.counts.has(Count::Rejected(Rejected::Overload))).await;
+    }
 }

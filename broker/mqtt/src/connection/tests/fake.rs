@@ -314,11 +314,6 @@ impl Rules {
 
     pub(super) fn ban(&self, text: &str) {
         self.banned.lock().push(text.to_owned());
-        self.notify();
-    }
-
-    /// Wakes all connections.
-    pub(super) fn notify(&self) {
         self.revision.send_modify(|_| {});
     }
 

@@ -352,7 +352,7 @@ async fn an_accepted_connection_is_counted_once_each_way() {
 }
 
 /// Returns a CONNECT of about this many bytes.
-pub(super) fn large(version: ProtocolVersion, bytes: usize) -> Vec<u8> {
+fn large(version: ProtocolVersion, bytes: usize) -> Vec<u8> {
     let password = Some(Bytes::from(vec![b'x'; bytes]));
     let packet = Connect { username: Some(text("ann")), password, ..connect(version) };
     let mut out = BytesMut::new();
@@ -375,7 +375,7 @@ async fn a_connect_over_its_limit_is_refused_before_it_has_come() {
     }
 }
 
-pub(super) fn bench_for_large_connects(connect_bytes_max: usize) -> Bench {
+fn bench_for_large_connects(connect_bytes_max: usize) -> Bench {
     Bench::with(Limits { max_packet_size: 8192, connect_size_max: 6000, connect_bytes_max, ..limits() })
 }
 

@@ -108,7 +108,8 @@ impl Bench {
 
     fn arrival(&self) -> Arrival {
         let place = self.context.places().take(None).unwrap();
-        Arrival { address: PEER, certificate: None, place, clients: self.clients.clone() }
+        let footprint = self.context.eviction().register(None);
+        Arrival { address: PEER, certificate: None, place, clients: self.clients.clone(), footprint }
     }
 
     /// Returns a stream whose other end is served. It buffers `room` bytes in each direction.

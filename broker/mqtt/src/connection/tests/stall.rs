@@ -174,14 +174,6 @@ struct Counting {
     writes: Arc<AtomicUsize>,
 }
 
-impl crate::eviction::Buffered for Counting {
-    fn buffered(&self) -> usize {
-        0
-    }
-
-    fn reset(&mut self) {}
-}
-
 impl AsyncRead for Counting {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_read(cx, buf)

@@ -21,8 +21,6 @@ use tungstenite::http::header::{HeaderValue, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use tungstenite::http::{Response as HttpResponse, StatusCode};
 use tungstenite::protocol::WebSocketConfig;
 
-use crate::eviction::Buffered;
-
 /// Most bytes of one read.
 const READ: usize = 8 * 1024;
 /// Longest payload of a control frame in bytes (RFC 6455, 5.5).
@@ -109,16 +107,6 @@ pub(super) struct WebSocket<IO> {
 impl<IO> WebSocket<IO> {
     fn new(io: IO) -> Self {
         Self { io, incoming: Incoming::default(), outgoing: Outgoing::default() }
-    }
-}
-
-impl<IO: Buffered> Buffered for WebSocket<IO> {
-    fn buffered(&self) -> usize {
-        self.io.buffered()
-    }
-
-    fn reset(&mut self) {
-        self.io.reset();
     }
 }
 

@@ -4,6 +4,7 @@
 //! An attack takes some seconds here. `COVEY_TEST_ATTACK_SECONDS=60` makes it a minute each (docs/testing.md).
 
 mod attacks;
+mod cgroup;
 mod connections;
 mod cores;
 mod crowds;

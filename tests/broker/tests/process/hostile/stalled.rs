@@ -1,6 +1,5 @@
-//! Nearly as many connections as a broker admits, each stalled with full buffers (docs/adr/0082-client-eviction.md).
+//! Nearly as many connections as a broker admits, each stalled with full buffers (docs/adr/0083-eviction-by-user.md).
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -18,6 +17,7 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
+use super::cgroup::{Cgroup, Imitation};
 use super::target::{encoded, new_client, publish, subscribe};
 use super::{duration, number};
 use crate::listeners::Authority;
@@ -34,6 +34,17 @@ const NEWS_BYTES: usize = 15_000;
 const CLOSED: &str = r#"mqtt_broker_connections_closed_total{reason="memory_limit"}"#;
 /// Longest wait for a broker.
 const LIMIT: Duration = Duration::from_mins(1);
+
+/// The user of the worker. The attackers are anonymous.
+const WORKER: &str = "---
+apiVersion: covey.io/v1alpha1
+kind: MqttUser
+metadata: {name: worker}
+spec:
+  clusterRef: {name: prod}
+  authentication: {password: {generate: true}}
+  acl: [{allow: [Publish, Subscribe], topics: [jobs]}]
+";
 
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
 
@@ -65,9 +76,10 @@ impl Scene {
             "\nspec:\n  mqtt: {{maxRetainedBytes: 16Mi}}\n  resources: {{requests: {{memory: 128Mi}}, limits: {{memory: {limit}Mi}}}}\n"
         );
         let file = folder.path().join("cluster.yaml");
-        std::fs::write(&file, authority.manifest(1)?.replacen("\nspec:\n", &spec, 1))?;
+        std::fs::write(&file, authority.manifest(1)?.replacen("\nspec:\n", &spec, 1) + WORKER)?;
         let local = Local::start_by(command, &file, &folder.path().join("data"), free_ports(4)?).await?;
-        let (mut worker, _) = Client::admitted(&local.address(0), &Options::nobody("worker")).await?;
+        let options = Options::new("worker", "worker", &local.password("worker")?);
+        let (mut worker, _) = Client::admitted(&local.address(0), &options).await?;
         worker.subscribe("jobs").await?;
         Ok(Self { local, worker, authority, _folder: folder })
     }
@@ -93,6 +105,10 @@ impl Scene {
         Ok(stream)
     }
 
+    async fn subscribers(&self, has_tls: bool, count: usize) -> Result<Vec<Box<dyn Stream>>> {
+        stream::iter(0..count).map(|number| self.subscriber(has_tls, number)).buffer_unordered(32).try_collect().await
+    }
+
     /// Publishes on a connection of its own, which may be evicted.
     async fn publish_news(&self) -> Result<()> {
         let (mut publisher, _) = Client::admitted(&self.local.address(0), &Options::nobody("publisher")).await?;
@@ -107,27 +123,15 @@ impl Scene {
     }
 }
 
-/// Returns the directory that `COVEY_TEST_CGROUP` names: a cgroup v2 whose memory limit the test may set.
-fn cgroup() -> Option<PathBuf> {
-    std::env::var_os("COVEY_TEST_CGROUP").map(PathBuf::from)
-}
-
-/// Moves a process into the [`cgroup`], if there is one, and sets its limit in MiB.
-fn confine(pid: u32, limit: u64) -> Result<()> {
-    let Some(cgroup) = cgroup() else { return Ok(()) };
-    // What the process has allocated so far stays charged to its former cgroup.
-    std::fs::write(cgroup.join("memory.max"), ((limit << 20) - memory(pid, "RssAnon:")?).to_string())?;
-    Ok(std::fs::write(cgroup.join("cgroup.procs"), pid.to_string())?)
-}
-
 /// Attacks a new broker with a memory limit in MiB. It must live, stay within that limit, and keep its worker.
 #[expect(clippy::print_stdout, reason = "the figures are for docs/testing.md")]
 async fn attack(stall: Stall, limit: u64) -> Result<()> {
-    let (mut scene, time) = (Scene::start(Command::new(binary()?), limit).await?, duration()?);
+    let cgroup = Cgroup::named()?;
+    let command = cgroup.as_deref().map_or_else(|| Ok(Command::new(binary()?)), Cgroup::command)?;
+    let (mut scene, time) = (Scene::start(command, limit).await?, duration()?);
     let (pid, count) = (scene.local.pid(0)?, usize::try_from(limit * CONNECTIONS_PER_MIB)?);
-    confine(pid, limit)?;
-    let connecting = stream::iter(0..count).map(|number| scene.subscriber(stall == Stall::TlsUploads, number));
-    let mut streams: Vec<_> = connecting.buffer_unordered(32).try_collect().await?;
+    cgroup.as_ref().map(|cgroup| cgroup.confine(pid, limit << 20)).transpose()?;
+    let mut streams = scene.subscribers(stall == Stall::TlsUploads, count).await?;
     if stall == Stall::Downloads {
         for _ in 0..8 {
             // The broker may evict the publisher. The check of the log below fails if too little was published.
@@ -147,9 +151,10 @@ async fn attack(stall: Stall, limit: u64) -> Result<()> {
         join_all(streams.iter_mut().map(|stream| timeout(time, upload(stream)))).await;
     }
     sleep(time).await;
-    let peak = memory(pid, "VmHWM:").context("the broker was killed")? >> 20;
+    let resident = memory(pid, "VmHWM:").context("the broker was killed")?;
+    let peak = cgroup.map_or(resident, |cgroup| cgroup.peak()) >> 20;
     let closed = total(&scene.local, CLOSED).await.context("the broker has no metrics")?;
-    println!("{stall:?}: {peak} MiB resident at the peak; {closed} of {count} connections are closed");
+    println!("{stall:?}: {peak} MiB at the peak; {closed} of {count} connections are closed");
     ensure!(peak < limit, "the broker took {peak} of {limit} MiB");
     scene.work().await?;
     let log = std::fs::read_to_string(scene.local.config(0).with_file_name("log"))?;
@@ -163,35 +168,40 @@ async fn thousands_of_stalled_connections_do_not_exhaust_the_memory() -> Result<
     allow_many_sockets()?;
     let (limit, mut failures) = (number("COVEY_TEST_MEMORY_MIB", 512)?, Vec::new());
     // Only a cgroup counts the buffers of sockets.
-    let in_kernel = [Stall::Uploads, Stall::Downloads].into_iter().filter(|_| cgroup().is_some());
-    for stall in in_kernel.chain([Stall::TlsUploads]) {
+    let in_kernel = Cgroup::named()?.map(|_| [Stall::Uploads, Stall::Downloads]);
+    for stall in in_kernel.into_iter().flatten().chain([Stall::TlsUploads]) {
         failures.extend(Box::pin(attack(stall, limit)).await.err().map(|error| format!("{stall:?}: {error:#}")));
     }
     ensure!(failures.is_empty(), "{failures:#?}");
     Ok(())
 }
 
-/// The broker sees a folder of the test in place of the cgroups, so this needs none.
+/// The worker holds a megabyte and each subscriber 60 kB, but the subscribers are of one user. They may keep an eighth of 256 MiB.
 #[tokio::test]
-async fn an_idle_connection_with_unsent_bytes_is_evicted_when_the_cgroup_reports_much_memory_in_sockets() -> Result<()>
-{
-    let cgroups = tempfile::tempdir()?;
-    let report =
-        |bytes: u64| std::fs::write(cgroups.path().join("memory.stat"), format!("anon 1\nsock {bytes}\nshmem 0\n"));
-    report(0)?;
-    let mut command = Command::new("unshare");
-    command.args(["--user", "--map-root-user", "--mount", "--cgroup", "sh", "-euc"]);
-    command.arg(r#"mount --bind "$0" /sys/fs/cgroup; exec "$@""#).arg(cgroups.path()).arg(binary()?);
-    let mut scene = Scene::start(command, 1024).await?;
-    let _subscriber = scene.subscriber(false, 0).await?;
-    for _ in 0..3 {
+async fn stalled_clients_are_evicted_while_a_larger_consumer_of_another_user_drains_its_queue() -> Result<()> {
+    const SUBSCRIBERS: u32 = 1200;
+    allow_many_sockets()?;
+    let (cgroup, job) = (Imitation::new()?, "x".repeat(100_000));
+    let mut scene = Scene::start(cgroup.command()?, 256).await?;
+    let _subscribers = scene.subscribers(false, SUBSCRIBERS as usize).await?;
+    let (mut dispatcher, _) = Client::admitted(&scene.local.address(0), &Options::nobody("dispatcher")).await?;
+    for _ in 0..4 {
         scene.publish_news().await?;
+    }
+    for number in 0..50 {
+        assert_eq!(dispatcher.publish("jobs", &format!("{number}{job}")).await?, ReasonCode::Success);
     }
     assert_eq!(total(&scene.local, CLOSED).await, Some(0));
 
-    report(900 << 20)?;
-    let closed = async || total(&scene.local, CLOSED).await.filter(|closed| *closed > 0);
-    assert_eq!(wait::until("the subscriber is evicted", LIMIT, closed).await?, 1);
+    cgroup.report(900 << 20)?;
+    let closed = async || total(&scene.local, CLOSED).await.filter(|closed| *closed >= (SUBSCRIBERS / 4).into());
+    wait::until("subscribers are evicted", LIMIT, closed).await?;
+    for number in 0..50 {
+        let (_, payload) = scene.worker.message(LIMIT).await?.context("a job is missing")?;
+        assert_eq!(payload.trim_end_matches('x'), number.to_string());
+    }
     scene.work().await?;
+    let closed = total(&scene.local, CLOSED).await.context("the broker has no metrics")?;
+    assert!(closed <= (SUBSCRIBERS * 7 / 8).into(), "{closed} are closed");
     scene.local.crash().await
 }

@@ -1,0 +1,168 @@
+//! The memory that one client takes in the process and in the kernel.
+
+use std::io;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::task::{Context, Poll};
+
+use futures::task::AtomicWaker;
+use nix::sys::socket::getsockopt;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::net::TcpStream;
+
+use self::option::MemoryInfo;
+use super::MIN_BYTES;
+use crate::scheduler::Class;
+
+mod option {
+    use nix::{getsockopt_impl, libc, sockopt_impl};
+
+    sockopt_impl!(
+        /// The first six counters of `SO_MEMINFO`, in bytes (`SK_MEMINFO_*` in `linux/sock_diag.h`; Linux 4.12).
+        MemoryInfo,
+        GetOnly,
+        libc::SOL_SOCKET,
+        libc::SO_MEMINFO,
+        [u32; 6]
+    );
+}
+
+/// What the task of a client shares with the [`Eviction`](super::Eviction).
+#[derive(Debug)]
+pub(crate) struct Footprint {
+    /// `None` once it is reset. The task locks it for each read and write.
+    socket: Mutex<Option<TcpStream>>,
+    /// Bytes of the connection's buffers and of its waiting messages, as of its last turn.
+    buffers: AtomicU32,
+    /// Further bytes that it has allocated for the rest of a large packet.
+    reserved: AtomicU32,
+    /// Received bytes that its TLS session holds.
+    tls: AtomicU32,
+    /// Hash of the name of its user. Clients that are not admitted share 0.
+    user: AtomicU32,
+    /// Bytes that the client held when it was evicted; 0 until then.
+    evicted: AtomicU32,
+    /// Wakes the task at the eviction.
+    task: AtomicWaker,
+}
+
+impl Footprint {
+    pub(super) fn new(socket: Option<TcpStream>) -> Self {
+        let (buffers, reserved, tls, user, evicted, task) = Default::default();
+        Self { socket: Mutex::new(socket), buffers, reserved, tls, user, evicted, task }
+    }
+
+    /// Notes the bytes of the connection's buffers and of its waiting messages, and those that it has `reserved` besides.
+    pub(crate) fn set_buffers(&self, bytes: usize, reserved: usize) {
+        self.buffers.store(narrow(bytes), Relaxed);
+        self.reserved.store(narrow(reserved), Relaxed);
+    }
+
+    pub(super) fn reserved_bytes(&self) -> usize {
+        self.reserved.load(Relaxed) as usize
+    }
+
+    /// Notes the received bytes that the TLS session holds.
+    pub(crate) fn set_tls_bytes(&self, bytes: usize) {
+        self.tls.store(narrow(bytes), Relaxed);
+    }
+
+    pub(crate) fn tls_bytes(&self) -> usize {
+        self.tls.load(Relaxed) as usize
+    }
+
+    /// Notes the user as which the client is admitted.
+    pub(crate) fn set_user(&self, class: Class) {
+        if let Class::User(hash) = class {
+            self.user.store(hash, Relaxed);
+        }
+    }
+
+    pub(super) fn user(&self) -> u32 {
+        self.user.load(Relaxed)
+    }
+
+    /// Returns all bytes that the client holds. It takes a system call.
+    pub(super) fn bytes(&self) -> usize {
+        self.buffers.load(Relaxed) as usize
+            + self.tls_bytes()
+            + self.socket.lock().as_ref().map_or(0, |socket| queues(socket).sum())
+    }
+
+    /// Locks the socket.
+    ///
+    /// # Errors
+    /// Fails if the socket is gone; after an eviction like [`Footprint::check`].
+    pub(crate) fn socket(&self) -> io::Result<MappedMutexGuard<'_, TcpStream>> {
+        let gone = |_| self.check().err().unwrap_or_else(|| io::ErrorKind::NotConnected.into());
+        MutexGuard::try_map(self.socket.lock(), Option::as_mut).map_err(gone)
+    }
+
+    /// Returns whether the kernel holds at least `bytes` that the client has not acknowledged.
+    pub(crate) fn has_unsent(&self, bytes: usize) -> bool {
+        self.socket.lock().as_ref().is_some_and(|socket| queues(socket).unsent >= bytes)
+    }
+
+    /// Resets the connection if the kernel holds [`MIN_BYTES`] for it. Otherwise the client can still read why it is closed.
+    pub(crate) fn reset_unless_empty(&self) {
+        let socket = self.socket.lock().take_if(|socket| queues(socket).sum() >= MIN_BYTES);
+        if let Some(socket) = socket {
+            // Errors no longer matter: the connection has ended.
+            drop(socket.set_zero_linger());
+        }
+    }
+
+    /// Makes the task of a client end. `bytes` is what the client holds, and must be more than 0.
+    pub(super) fn evict(&self, bytes: usize) {
+        self.evicted.store(narrow(bytes), Relaxed);
+        self.task.wake();
+    }
+
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.evicted.load(Relaxed) > 0
+    }
+
+    /// Checks that the client may stay.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::OutOfMemory`] if it is evicted.
+    pub(crate) fn check(&self) -> io::Result<()> {
+        match self.evicted.load(Relaxed) {
+            0 => Ok(()),
+            bytes => Err(io::Error::new(
+                io::ErrorKind::OutOfMemory,
+                format!("the node is above its memory watermark, and this connection holds about {bytes} bytes"),
+            )),
+        }
+    }
+
+    /// Ready with the error of [`Footprint::check`] once the client is evicted. Only the task of the client may call it.
+    pub(crate) fn poll_evicted(&self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        self.task.register(cx.waker());
+        self.check().err().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+/// Bytes that the kernel has allocated for a socket, with the overhead of small segments.
+#[derive(Debug)]
+struct Queues {
+    /// Includes segments that are out of order.
+    unread: usize,
+    /// Includes segments that are not acknowledged.
+    unsent: usize,
+}
+
+impl Queues {
+    fn sum(&self) -> usize {
+        self.unread + self.unsent
+    }
+}
+
+/// Returns empty queues if the kernel does not tell.
+fn queues(socket: &TcpStream) -> Queues {
+    let [unread, .., unsent] = getsockopt(socket, MemoryInfo).unwrap_or_default();
+    Queues { unread: unread as usize, unsent: unsent as usize }
+}
+
+fn narrow(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}
