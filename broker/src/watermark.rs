@@ -1,5 +1,5 @@
 //! Watches the memory of the process. Above a watermark the node lowers its limits (docs/adr/0081-memory-watermark.md), and the connections
-//! that hold the most bytes are closed (docs/adr/0083-eviction-by-user.md).
+//! that hold the most bytes are closed (docs/adr/0083-eviction-by-user.md). Above a ceiling it also refuses new clients.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -11,14 +11,19 @@ use covey_mqtt::connection::Context;
 use covey_mqtt::eviction::Demand;
 use covey_node::{Node, NodeSessions};
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::adapters::AccessGuard;
 use crate::metrics::{Metrics, SocketMemory, anonymous_bytes, gauge_value};
 
-/// The watermark in eighths of `resources.limits.memory`. The other three are for queues, for buffers, for checkpoints, and
-/// for the code and the sockets, which the kernel charges to the container too.
-const WATERMARK_EIGHTHS: u64 = 5;
+/// The rest of the memory is for queues, for buffers, for checkpoints, and for the code and the sockets, which the kernel charges to
+/// the container too. If stored state has taken the memory, its consumers must still be able to read.
+const WATERMARK: Level = Level { from: 40, tolerated: 8 };
+/// Stored state at its peak, idle connections and the tolerated buffers together would exceed the limit.
+const CEILING: Level = Level { from: 56, tolerated: 1 };
+/// Further clients that a broker accepts above the [`CEILING`], so that a consumer can return. With TLS they take 6 MiB.
+const SPARE_CLIENTS: u64 = 500;
 /// Percentage of the watermark below which the pressure ends. It is also the threshold of `MqttMemoryNearWatermark`.
 const RELIEF_PERCENT: u64 = 90;
 /// Longest and shortest pause between two looks.
@@ -30,11 +35,10 @@ const FASTEST_GROWTH: u64 = 1_000_000;
 const FASTEST_FILLING: u64 = 4_000_000;
 /// Bytes that the kernel takes for a socket that was not fast before, in both directions.
 const SOCKET_BYTES: u64 = 256 << 10;
-/// Divisor of the watermark for the bytes that all connections may hold without an eviction. If stored state has taken the memory, its
-/// consumers must still be able to read.
-const TOLERATED_DIVISOR: u64 = 5;
-/// An eviction frees the bytes above the watermark this many times. Clients that have just added them go on while it runs.
+/// An eviction frees the bytes above a level this many times. Clients that have just added them go on while it runs.
 const EXCESS_FACTOR: u64 = 3;
+/// Time for which an eviction that has found no client is not repeated, unless the connections grow by a 64th of the limit.
+const FUTILE_PAUSE: Duration = Duration::from_millis(200);
 
 /// The parts of a broker that follow its memory.
 pub(crate) struct Watermark {
@@ -43,9 +47,19 @@ pub(crate) struct Watermark {
     pub(crate) clients: Arc<Context<NodeSessions, AccessGuard>>,
 }
 
+/// A level of the memory above which clients are evicted, in 64ths of `resources.limits.memory`.
+#[derive(Debug, Clone, Copy)]
+struct Level {
+    from: u64,
+    /// What all connections may hold above it.
+    tolerated: u64,
+}
+
 /// Memory that the kernel cannot reclaim; sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 struct Memory {
+    /// `resources.limits.memory`.
+    limit: u64,
     /// Resident memory of the process that no file backs.
     anonymous: u64,
     /// Room for the rest of large packets. It becomes resident when they arrive, or when the allocator uses it again.
@@ -63,29 +77,70 @@ impl Memory {
         self.anonymous + self.reserved + self.sockets
     }
 
-    /// Returns the bytes that are free below the watermark.
-    fn room(self, watermark: u64) -> u64 {
-        watermark.saturating_sub(self.total())
+    /// Returns the bytes that evictions can free.
+    fn held(self) -> u64 {
+        self.buffers + self.reserved + self.sockets
+    }
+
+    /// Converts 64ths of the limit to bytes.
+    fn bytes(self, parts: u64) -> u64 {
+        self.limit / 64 * parts
+    }
+
+    /// Returns the bytes that are free below a level.
+    fn room(self, level: Level) -> u64 {
+        self.bytes(level.from).saturating_sub(self.total())
     }
 
     /// Returns the bytes by which the connections can grow before an eviction begins.
-    fn room_before_eviction(self, watermark: u64) -> u64 {
-        let tolerated = (watermark / TOLERATED_DIVISOR).saturating_sub(self.buffers + self.sockets);
-        self.room(watermark).max(tolerated)
+    fn room_before_eviction(self) -> u64 {
+        let room = |level: Level| self.room(level).max(self.bytes(level.tolerated).saturating_sub(self.held()));
+        room(WATERMARK).min(room(CEILING))
     }
 
     /// Returns what an eviction has to free; `None` if none is needed.
-    fn demand(self, watermark: u64) -> Option<Demand> {
-        let (above, tolerated) = (self.total().saturating_sub(watermark), watermark / TOLERATED_DIVISOR);
-        let excess = (above * EXCESS_FACTOR).min((self.buffers + self.sockets).saturating_sub(tolerated));
-        let [excess, tolerated] = [excess, tolerated].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+    fn demand(self) -> Option<Demand> {
+        let excess = |level: Level| {
+            let above = self.total().saturating_sub(self.bytes(level.from));
+            (above * EXCESS_FACTOR).min(self.held().saturating_sub(self.bytes(level.tolerated)))
+        };
+        let tolerated = self.bytes(if self.is_above_ceiling() { CEILING } else { WATERMARK }.tolerated);
+        let [excess, tolerated] = [excess(WATERMARK).max(excess(CEILING)), tolerated]
+            .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         (excess > 0).then_some(Demand { excess, tolerated })
+    }
+
+    fn is_above_ceiling(self) -> bool {
+        self.total() > self.bytes(CEILING.from)
     }
 
     /// Returns the time in which the clients could fill this room, in bytes.
     fn pause(self, room: u64) -> Duration {
         let by_growth = room.saturating_sub(self.clients * SOCKET_BYTES) / FASTEST_GROWTH;
         Duration::from_millis(by_growth.max(room / FASTEST_FILLING)).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+    }
+}
+
+/// What earlier looks have found.
+#[derive(Debug, Default)]
+struct History {
+    /// The number of clients from which on new ones are refused; `None` below the ceiling.
+    most_clients: Option<u64>,
+    /// Time and [held](Memory::held) bytes of the last eviction, if it found no client. Sockets of peers count as held too.
+    futile: Option<(Instant, u64)>,
+}
+
+impl History {
+    /// Takes in a look, and returns whether new clients are refused.
+    fn refuses_clients(&mut self, memory: Memory) -> bool {
+        let most = self.most_clients.unwrap_or(u64::MAX).min(memory.clients + SPARE_CLIENTS);
+        self.most_clients = memory.is_above_ceiling().then_some(most);
+        self.most_clients.is_some_and(|most| memory.clients >= most)
+    }
+
+    /// Returns whether an eviction would probably find no client. It takes a system call for each.
+    fn is_futile(&self, memory: Memory) -> bool {
+        self.futile.is_some_and(|(at, held)| at.elapsed() < FUTILE_PAUSE && memory.held() < held + memory.bytes(1))
     }
 }
 
@@ -98,12 +153,11 @@ impl Watermark {
     }
 
     fn watch_until(&self, stopped: &Receiver<Infallible>) {
-        // The budget of the connections is an eighth of the memory limit.
-        let watermark = self.node.config().mqtt.max_buffered_bytes.saturating_mul(WATERMARK_EIGHTHS);
-        self.metrics.node.memory_watermark_bytes.set(gauge_value(watermark));
-        let (sockets, mut was_high) = (SocketMemory::find(), false);
+        let (sockets, mut was_high, mut history) = (SocketMemory::find(), false, History::default());
         loop {
             let memory = self.read(sockets.as_ref());
+            let watermark = memory.bytes(WATERMARK.from);
+            self.metrics.node.memory_watermark_bytes.set(gauge_value(watermark));
             self.metrics.node.memory_anonymous_bytes.set(gauge_value(memory.anonymous));
             let is_high = is_high(memory.anonymous, watermark, was_high);
             if std::mem::replace(&mut was_high, is_high) != is_high {
@@ -111,10 +165,8 @@ impl Watermark {
                 self.clients.set_memory_pressure(is_high);
                 log_change(is_high, memory.anonymous, watermark);
             }
-            if let Some(demand) = memory.demand(watermark) {
-                self.evict(demand, memory, watermark);
-            }
-            let room = if is_high { memory.room_before_eviction(watermark) } else { memory.room(watermark) };
+            self.limit_clients(memory, &mut history);
+            let room = if is_high { memory.room_before_eviction() } else { memory.room(WATERMARK) };
             if stopped.recv_timeout(memory.pause(room)) == Err(RecvTimeoutError::Disconnected) {
                 return;
             }
@@ -129,6 +181,8 @@ impl Watermark {
         }
         let census = self.clients.eviction().census();
         Memory {
+            // The budget of the connections is an eighth of the limit.
+            limit: self.node.config().mqtt.max_buffered_bytes.saturating_mul(8),
             anonymous: anonymous_bytes().unwrap_or(0),
             reserved: census.reserved_bytes as u64,
             sockets: sockets.unwrap_or(0),
@@ -137,9 +191,27 @@ impl Watermark {
         }
     }
 
-    fn evict(&self, demand: Demand, memory: Memory, watermark: u64) {
+    /// Refuses new clients and evicts present ones, as far as that is needed.
+    fn limit_clients(&self, memory: Memory, history: &mut History) {
+        let Memory { limit, anonymous, reserved, sockets, buffers, clients } = memory;
+        let refuses = history.refuses_clients(memory);
+        self.clients.set_refusing(refuses);
+        if refuses {
+            log_limited!(
+                WARN,
+                clients,
+                bytes = memory.total(),
+                limit,
+                "the memory is nearly full: new clients are refused; raise resources.limits.memory \
+                 (docs/sizing.md#client-eviction)"
+            );
+        }
+        let Some(demand) = memory.demand().filter(|_| !history.is_futile(memory)) else { return };
         let evicted = self.clients.eviction().evict(demand);
-        let Memory { anonymous, reserved, sockets, buffers, clients } = memory;
+        history.futile = (evicted == 0).then(|| (Instant::now(), memory.held()));
+        if evicted == 0 {
+            return;
+        }
         log_limited!(
             WARN,
             evicted,
@@ -148,7 +220,7 @@ impl Watermark {
             reserved,
             sockets,
             buffers,
-            watermark,
+            limit,
             "connections hold too much memory: the largest are closed; raise resources.limits.memory, or lower \
              mqtt.maxConnectionsPerNode (docs/sizing.md#client-eviction)"
         );
@@ -194,25 +266,61 @@ mod tests {
         assert_eq!([10, 1000, 20_000].map(|clients| millis(clients, 600)), [500, 337, 150]);
     }
 
-    /// Returns the memory with these MiB.
+    /// Returns the memory with these MiB and a limit of 1 GiB.
     fn memory(mebibytes: [u64; 4]) -> Memory {
         let [anonymous, reserved, sockets, buffers] = mebibytes.map(|mebibytes| mebibytes << 20);
-        Memory { anonymous, reserved, sockets, buffers, clients: 0 }
+        Memory { limit: 1 << 30, anonymous, reserved, sockets, buffers, clients: 0 }
     }
 
     #[test]
-    fn the_excess_grows_with_what_lies_above_the_watermark_and_connections_keep_an_eighth_of_the_limit() {
-        for (what, mebibytes, excess) in [
+    fn connections_keep_an_eighth_of_the_limit_above_the_watermark_and_a_64th_above_the_ceiling() {
+        // The excess and the tolerated MiB.
+        for (what, mebibytes, expected) in [
             ("at the watermark", [300, 0, 340, 200], None),
-            ("above it", [300, 0, 341, 200], Some(3)),
-            ("sockets", [20, 0, 684, 0], Some(192)),
-            ("buffers", [704, 0, 0, 500], Some(192)),
-            ("reserved room", [600, 104, 0, 500], Some(192)),
-            ("stored state", [950, 0, 64, 64], None),
-            ("far above it", [9000, 0, 0, 200], Some(72)),
+            ("above it", [300, 0, 341, 200], Some((3, 128))),
+            ("sockets", [20, 0, 684, 0], Some((192, 128))),
+            ("buffers", [704, 0, 0, 500], Some((192, 128))),
+            ("reserved room", [600, 104, 0, 100], Some((76, 128))),
+            ("stored state at the ceiling", [832, 0, 64, 64], None),
+            ("stored state above it", [833, 0, 64, 64], Some((3, 16))),
+            ("buffers above it", [897, 0, 0, 500], Some((372, 16))),
+            ("far above it", [9000, 0, 0, 200], Some((184, 16))),
+            ("far above it with small buffers", [9000, 0, 0, 16], None),
         ] {
-            let expected = excess.map(|excess: usize| Demand { excess: excess << 20, tolerated: 128 << 20 });
-            assert_eq!(memory(mebibytes).demand(640 << 20), expected, "{what}");
+            let demand = memory(mebibytes).demand();
+            assert_eq!(demand.map(|demand| (demand.excess >> 20, demand.tolerated >> 20)), expected, "{what}");
         }
+    }
+
+    #[test]
+    fn the_room_before_an_eviction_ends_at_the_nearer_level() {
+        let room = |anonymous| memory([anonymous, 0, 0, 6]).room_before_eviction() >> 20;
+        assert_eq!([400, 700, 850, 950].map(room), [240, 122, 46, 10]);
+    }
+
+    #[test]
+    fn above_the_ceiling_a_broker_accepts_500_clients_more_than_its_fewest() {
+        let mut history = History::default();
+        for (anonymous, clients, expected) in [
+            (897, 9000, false),
+            (897, 9500, true),
+            (897, 9499, false),
+            (897, 100, false),
+            (897, 600, true),
+            (896, 9900, false),
+            (897, 9900, false),
+        ] {
+            let memory = Memory { clients, ..memory([anonymous, 0, 0, 0]) };
+            assert_eq!(history.refuses_clients(memory), expected, "{anonymous} MiB, {clients} clients");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_eviction_that_found_no_client_is_repeated_after_a_pause_or_when_the_connections_grow() {
+        let history = History { futile: Some((Instant::now(), 200 << 20)), ..History::default() };
+        let is_futile = |sockets| history.is_futile(memory([700, 0, sockets, 0]));
+        assert_eq!([215, 216].map(is_futile), [true, false]);
+        tokio::time::sleep(FUTILE_PAUSE).await;
+        assert!(!is_futile(200));
     }
 }

@@ -689,7 +689,7 @@ alerts:
   meaning: A limit of the broker, not of the client, was reached.
   steps:
   - for connection_limit, see MqttConnectionsNearLimit
-  - overload means too many sockets without a CONNECT, too many passwords that wait to be checked, or an address that failed too often; panel "Logins by result" shows the last two as busy and rate_limit
+  - overload means nearly full memory (the log says so), too many sockets without a CONNECT, too many passwords that wait to be checked, or an address that failed too often; panel "Logins by result" shows the last two as busy and rate_limit
   - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'connection refused'; shows the addresses; a socket that is closed at once has no line, and a line with `role` is of the peer or admin port
   avoid: Do not restart brokers during a reconnect storm; all their clients would come again.
   clients: >-

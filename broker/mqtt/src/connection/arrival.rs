@@ -80,6 +80,8 @@ pub(crate) struct Places(Arc<Mutex<Taken>>);
 struct Taken {
     free: usize,
     all: usize,
+    /// Whether no place is given, however many are free.
+    is_closed: bool,
     by_source: HashMap<IpAddr, usize>,
     /// Sockets that wait for a PROXY header, by the order of their arrival. Dropping a sender displaces its socket.
     anonymous: BTreeMap<u64, oneshot::Sender<()>>,
@@ -113,11 +115,15 @@ impl Places {
         Self(Arc::new(Mutex::new(Taken { free: places, all: places, ..Taken::default() })))
     }
 
+    pub(super) fn set_closed(&self, is_closed: bool) {
+        self.0.lock().is_closed = is_closed;
+    }
+
     /// Takes a place, or returns `None` if there is none for this address. Without an address only the total counts.
     pub(crate) fn take(&self, address: Option<IpAddr>) -> Option<Place> {
         let source = address.map(network);
         let mut taken = self.0.lock();
-        let free = taken.free.checked_sub(1)?;
+        let free = taken.free.checked_sub(1).filter(|_| !taken.is_closed)?;
         if source.is_some_and(|source| !taken.count(source)) {
             return None;
         }

@@ -81,7 +81,7 @@ reasons! {
     /// Reason why a socket was closed without a successful CONNACK.
     Rejected {
         /// Too many sockets are open, large CONNECTs exceed their memory budget, too many password checks are queued,
-        /// the address failed too often, or the client is evicted.
+        /// the address failed too often, or the node is short of memory.
         Overload = "overload",
         /// The maximum number of connections is reached.
         ConnectionLimit = "connection_limit",

@@ -155,16 +155,15 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    /// Tells an [eviction](crate::eviction) how much memory the end of the connection would free.
+    /// Tells an [eviction](crate::eviction) how much memory the connection holds.
     ///
     /// # Errors
     /// Ends a connection that is evicted.
     pub(super) fn update_footprint(&self, footprint: &Footprint) -> Result<(), Ending> {
-        // The room of a large packet takes no memory until its bytes arrive.
         let unused = self.input.reserved().saturating_sub(self.input.unfinished());
         // Each receiver counts a shared payload in full. The budget closes the clients for which more than the allowance waits.
         let waiting = self.memory.backlog.bytes().min(ALLOWANCE);
-        footprint.set_buffers(self.memory.charge.bytes().saturating_sub(unused) + waiting, unused);
+        footprint.set_buffers(self.memory.charge.bytes() + waiting, unused);
         Ok(footprint.check()?)
     }
 

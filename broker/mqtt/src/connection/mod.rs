@@ -82,8 +82,8 @@ use self::open::Connection;
 use self::quota::Accounts;
 use self::refusals::{RefusalLog, for_log};
 use self::slots::{Slots, permits};
-use crate::budget::Budget;
 use crate::eviction::{Eviction, Footprint};
+use crate::listener::SendBuffers;
 use crate::scheduler::{Class, Scheduler};
 use crate::session::Sessions;
 
@@ -102,7 +102,7 @@ pub struct Context<N, G> {
     /// One permit per byte that CONNECTs of clients that are not admitted may still occupy.
     connect_bytes: Arc<Semaphore>,
     /// Unsent bytes that the kernel holds for clients that are behind.
-    send_buffers: Budget,
+    send_buffers: Arc<SendBuffers>,
     /// Closes connections while the process is short of memory.
     eviction: Eviction,
     /// The places of sockets whose clients are not admitted.
@@ -138,7 +138,7 @@ impl<N: Sessions, G: Guard> Context<N, G> {
         Arc::new(Self {
             slots: Slots::new(limits.max_connections),
             connect_bytes: Arc::new(permits(limits.connect_bytes_max)),
-            send_buffers: Budget::new(limits.send_buffer_bytes_max),
+            send_buffers: SendBuffers::new(limits.send_buffer_bytes_max),
             places: Places::new(limits.waiting_max),
             meters: Meters::new(limits.rates),
             flapping: limits.flapping.map(|settings| Arc::new(Detector::new(settings))),
@@ -183,10 +183,15 @@ impl<N: Sessions, G: Guard> Context<N, G> {
 
     /// Sets whether the process is above its memory watermark. While it is, the send buffers of the node have a quarter of their budget.
     pub fn set_memory_pressure(&self, is_high: bool) {
-        self.send_buffers.set_limit(self.limits.send_buffer_bytes_max / if is_high { 4 } else { 1 });
+        self.send_buffers.budget.set_limit(self.limits.send_buffer_bytes_max / if is_high { 4 } else { 1 });
     }
 
-    pub(crate) fn send_buffers(&self) -> &Budget {
+    /// Sets whether all listeners of the node close new sockets at once, and count them as [`Rejected::Overload`].
+    pub fn set_refusing(&self, is_refusing: bool) {
+        self.places.set_closed(is_refusing);
+    }
+
+    pub(crate) fn send_buffers(&self) -> &Arc<SendBuffers> {
         &self.send_buffers
     }
 

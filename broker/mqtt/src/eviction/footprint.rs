@@ -33,7 +33,7 @@ pub(crate) struct Footprint {
     socket: Mutex<Option<TcpStream>>,
     /// Bytes of the connection's buffers and of its waiting messages, as of its last turn.
     buffers: AtomicU32,
-    /// Further bytes that it has allocated for the rest of a large packet.
+    /// The part of `buffers` that is room for the rest of a large packet.
     reserved: AtomicU32,
     /// Received bytes that its TLS session holds.
     tls: AtomicU32,
@@ -51,7 +51,7 @@ impl Footprint {
         Self { socket: Mutex::new(socket), buffers, reserved, tls, user, evicted, task }
     }
 
-    /// Notes the bytes of the connection's buffers and of its waiting messages, and those that it has `reserved` besides.
+    /// Notes the bytes of the connection's buffers and of its waiting messages, and the part of them that is only `reserved`.
     pub(crate) fn set_buffers(&self, bytes: usize, reserved: usize) {
         self.buffers.store(narrow(bytes), Relaxed);
         self.reserved.store(narrow(reserved), Relaxed);

@@ -33,7 +33,7 @@ pub struct Census {
     pub clients: usize,
     /// An estimate of the received bytes that their TLS sessions hold.
     pub tls_bytes: usize,
-    /// Bytes that they have allocated for the rest of large packets. Those are not resident yet, so an eviction does not free them.
+    /// Bytes that they have allocated for the rest of large packets. Those are not resident yet.
     pub reserved_bytes: usize,
 }
 
@@ -42,7 +42,7 @@ pub struct Census {
 pub struct Demand {
     /// Bytes to free.
     pub excess: usize,
-    /// Bytes that the remaining clients may hold together.
+    /// Bytes that the remaining clients may hold together, besides those that hold less than 4 KiB.
     pub tolerated: usize,
 }
 
@@ -51,6 +51,8 @@ pub struct Demand {
 struct Measured<C> {
     user: u32,
     bytes: usize,
+    /// The part of `bytes` that is room for the rest of a large packet.
+    reserved: usize,
     client: C,
 }
 
@@ -88,7 +90,8 @@ impl Eviction {
                 // More bytes may have arrived, while its task still waits for a turn.
                 client.reset_unless_empty();
             } else {
-                measured.push(Measured { user: client.user(), bytes: client.bytes(), client });
+                let (user, bytes, reserved) = (client.user(), client.bytes(), client.reserved_bytes());
+                measured.push(Measured { user, bytes, reserved, client });
             }
         }
         let victims = victims(measured, demand);
@@ -106,9 +109,9 @@ impl Eviction {
 /// Chooses the clients to evict. The next one is always the largest client of the user whose clients hold the most. So a user with
 /// thousands of small, stalled clients does not displace the one consumer of another user that has a full window.
 fn victims<C>(mut clients: Vec<Measured<C>>, demand: Demand) -> Vec<Measured<C>> {
-    let total: usize = clients.iter().map(|client| client.bytes).sum();
-    let mut excess = demand.excess.min(total.saturating_sub(demand.tolerated));
+    // Small clients do not count, or thousands of them would displace all others.
     clients.retain(|client| client.bytes >= MIN_BYTES);
+    let (mut excess, mut total) = (demand.excess, clients.iter().map(|client| client.bytes).sum::<usize>());
     clients.sort_unstable_by_key(|client| (client.user, client.bytes));
     // The rank of a client is what its user holds once the larger clients of that user are gone.
     let (mut ranked, mut user, mut sum) = (Vec::with_capacity(clients.len()), None, 0);
@@ -119,10 +122,12 @@ fn victims<C>(mut clients: Vec<Measured<C>>, demand: Demand) -> Vec<Measured<C>>
     ranked.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
     let mut victims = Vec::new();
     for (_, client) in ranked {
-        if excess == 0 {
+        if excess == 0 || total <= demand.tolerated {
             break;
         }
-        excess = excess.saturating_sub(client.bytes);
+        // Its reserved room goes to the next large packet that waits.
+        excess = excess.saturating_sub(client.bytes.saturating_sub(client.reserved));
+        total -= client.bytes;
         victims.push(client);
     }
     victims

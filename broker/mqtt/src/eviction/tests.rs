@@ -10,7 +10,8 @@ const ALL: Demand = Demand { excess: usize::MAX, tolerated: 0 };
 
 /// Returns the KiB of the victims among clients with these users and KiB.
 fn chosen(clients: &[(u32, usize)], excess: usize, tolerated: usize) -> Vec<usize> {
-    let clients = clients.iter().map(|&(user, size)| Measured { user, bytes: size << 10, client: size }).collect();
+    let clients =
+        clients.iter().map(|&(user, size)| Measured { user, bytes: size << 10, reserved: 0, client: size }).collect();
     let demand = Demand { excess: excess << 10, tolerated: tolerated << 10 };
     victims(clients, demand).into_iter().map(|victim| victim.client).collect()
 }
@@ -25,9 +26,17 @@ fn the_largest_client_of_the_largest_user_goes_first() {
 #[test]
 fn an_eviction_ends_when_the_excess_is_freed_or_the_rest_is_tolerated() {
     let clients = [(1, 3), (1, 10), (1, 20), (1, 30)];
-    for (excess, tolerated, count) in [(0, 0, 0), (30, 0, 1), (31, 0, 2), (99, 63, 0), (99, 33, 1), (99, 32, 2)] {
+    for (excess, tolerated, count) in [(0, 0, 0), (30, 0, 1), (31, 0, 2), (99, 60, 0), (99, 30, 1), (99, 29, 2)] {
         assert_eq!(chosen(&clients, excess, tolerated).len(), count, "{excess}, {tolerated}");
     }
+}
+
+#[test]
+fn reserved_room_makes_a_client_large_but_does_not_count_as_freed() {
+    let clients = [(200_000, 190_000), (50_000, 0), (40_000, 0)];
+    let clients = clients.map(|(bytes, reserved)| Measured { user: 1, bytes, reserved, client: () });
+    let victims = victims(clients.into(), Demand { excess: 20_000, tolerated: 0 });
+    assert_eq!(victims.iter().map(|victim| victim.bytes).collect::<Vec<_>>(), [200_000, 50_000]);
 }
 
 /// Returns a registered socket that no task serves, and its other end.

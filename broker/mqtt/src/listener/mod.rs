@@ -32,6 +32,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
 pub use certificate::{Certificate, CertificateStatus};
+pub(crate) use send_buffer::SendBuffers;
 pub use tickets::{Secret, Tickets};
 pub use transport::Transport;
 
@@ -41,8 +42,6 @@ use crate::connection::{Arrival, ClientCount, Context, Guard};
 use crate::scheduler::Class;
 use crate::session::Sessions;
 
-/// Eighths of the file descriptors that clients may have.
-const CLIENT_EIGHTHS: u64 = 7;
 /// Pause after the first failed accept.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Longest pause after repeated failures.
@@ -146,12 +145,7 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
     fn serve(&self, socket: TcpStream, peer: IpAddr) -> Result<(), Refused> {
         // Proxies forward the clients of many addresses.
         let source = Some(peer).filter(|peer| !self.transport.is_proxy(*peer));
-        let place = self
-            .context
-            .places()
-            .take(source)
-            .filter(|_| !has_descriptor_beyond(&socket, CLIENT_EIGHTHS))
-            .ok_or(Refused::NoPlace)?;
+        let place = self.context.places().take(source).filter(|_| !is_in_reserve(&socket)).ok_or(Refused::NoPlace)?;
         source.map_or(Ok(()), |address| admit_address(address, &self.context))?;
         // It inherits the options of the listener, unless it has connected before they were set.
         if !socket.nodelay().is_ok_and(|is_tuned| is_tuned)
@@ -181,10 +175,10 @@ async fn share_thread(credit: Duration) -> Duration {
     began.elapsed()
 }
 
-/// Returns whether the file descriptor of a socket lies beyond so many eighths of their limit. A new one has the lowest free number.
-fn has_descriptor_beyond(socket: &TcpStream, eighths: u64) -> bool {
+/// Returns whether the socket has one of the last eighth of the file descriptors. A new one has the lowest free number.
+fn is_in_reserve(socket: &TcpStream) -> bool {
     let number = u64::from(socket.as_raw_fd().unsigned_abs());
-    getrlimit(Resource::Nofile).current.is_some_and(|limit| number >= limit - limit / 8 * (8 - eighths))
+    getrlimit(Resource::Nofile).current.is_some_and(|limit| number >= limit - limit / 8)
 }
 
 /// Sends small packets at once, and finds out when the other end is gone.

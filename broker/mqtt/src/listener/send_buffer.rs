@@ -13,14 +13,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Resource, getrlimit};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Sleep, sleep, timeout};
 use tracing::debug;
 
-use super::has_descriptor_beyond;
 use crate::budget::{Budget, Charge};
 use crate::eviction::{Eviction, Footprint, MIN_BYTES};
 
@@ -30,15 +31,31 @@ const FREE_BYTES: usize = 64 << 10;
 const REVIEW_AFTER: Duration = Duration::from_secs(1);
 /// Time for which unsent bytes are still sent after the close.
 const LINGER: Duration = Duration::from_secs(10);
-/// Eighths of the file descriptors beyond which no socket lingers. The others are for open connections.
-const LINGER_EIGHTHS: u64 = 4;
+
+/// The bounds that the send buffers of a node share.
+#[derive(Debug)]
+pub(crate) struct SendBuffers {
+    /// For the grants.
+    pub(crate) budget: Budget,
+    /// One permit for each closed socket that may still linger.
+    lingering: Arc<Semaphore>,
+}
+
+impl SendBuffers {
+    /// Creates the bounds with a budget of this many bytes. Lingering sockets get an eighth of the file descriptors.
+    pub(crate) fn new(bytes: usize) -> Arc<Self> {
+        let descriptors = getrlimit(Resource::Nofile).current.and_then(|limit| u32::try_from(limit).ok());
+        let lingering = Arc::new(Semaphore::new(descriptors.unwrap_or(u32::MAX) as usize / 8));
+        Arc::new(Self { budget: Budget::new(bytes), lingering })
+    }
+}
 
 /// A client's socket whose unsent bytes are bounded. Once the client is [evicted](crate::eviction), reads fail, and so do writes that would wait.
 #[derive(Debug)]
 pub(super) struct BoundedSocket {
     /// Has the socket.
     footprint: Arc<Footprint>,
-    budget: Budget,
+    buffers: Arc<SendBuffers>,
     /// Boxed, since most sockets have none.
     grant: Option<Box<Grant>>,
 }
@@ -53,11 +70,11 @@ struct Grant {
 }
 
 impl BoundedSocket {
-    pub(super) fn new(stream: TcpStream, budget: Budget, eviction: &Eviction) -> Self {
+    pub(super) fn new(stream: TcpStream, buffers: Arc<SendBuffers>, eviction: &Eviction) -> Self {
         if let Err(error) = set_limit(&stream, FREE_BYTES) {
             debug!(%error, "failed to limit the send buffer of a client socket");
         }
-        Self { footprint: eviction.register(Some(stream)), budget, grant: None }
+        Self { footprint: eviction.register(Some(stream)), buffers, grant: None }
     }
 
     pub(super) fn footprint(&self) -> &Arc<Footprint> {
@@ -70,7 +87,8 @@ impl BoundedSocket {
 
     /// Charges a new limit, which the socket has already.
     fn charge(&mut self, bytes: usize) {
-        let grant = || Grant { bytes, review: Some(Box::pin(sleep(REVIEW_AFTER))), _charge: self.budget.charge(bytes) };
+        let grant =
+            || Grant { bytes, review: Some(Box::pin(sleep(REVIEW_AFTER))), _charge: self.buffers.budget.charge(bytes) };
         self.grant = (bytes > FREE_BYTES).then(|| Box::new(grant()));
     }
 
@@ -91,7 +109,7 @@ impl BoundedSocket {
                     return written.map(Some);
                 }
             }
-            if bytes >= most || self.budget.is_exceeded() {
+            if bytes >= most || self.buffers.budget.is_exceeded() {
                 return set_limit(stream, held).map(|()| None);
             }
             bytes *= 2;
@@ -200,19 +218,19 @@ impl Drop for BoundedSocket {
         }
         // Errors no longer matter: the connection has ended.
         drop(self.end_reviews());
-        let may_linger = |socket: &TcpStream| {
-            !has_descriptor_beyond(socket, LINGER_EIGHTHS) && SockRef::from(socket).shutdown(Shutdown::Write).is_ok()
-        };
-        if !self.footprint.is_evicted() && self.footprint.socket().is_ok_and(|socket| may_linger(&socket)) {
-            runtime.spawn(linger(Arc::clone(&self.footprint), self.grant.take()));
-        } else {
-            self.footprint.reset_unless_empty();
+        let is_shut_down =
+            || self.footprint.socket().is_ok_and(|socket| SockRef::from(&*socket).shutdown(Shutdown::Write).is_ok());
+        match Arc::clone(&self.buffers.lingering).try_acquire_owned() {
+            Ok(permit) if !self.footprint.is_evicted() && is_shut_down() => {
+                runtime.spawn(linger(Arc::clone(&self.footprint), self.grant.take(), permit));
+            }
+            _ => self.footprint.reset_unless_empty(),
         }
     }
 }
 
 /// Keeps a closed socket and its grant until the client has all bytes, for at most [`LINGER`] or until an eviction. Then discards the rest.
-async fn linger(footprint: Arc<Footprint>, grant: Option<Box<Grant>>) {
+async fn linger(footprint: Arc<Footprint>, _grant: Option<Box<Grant>>, _permit: OwnedSemaphorePermit) {
     footprint.set_tls_bytes(0);
     let delivered = async {
         while footprint.has_unsent(1) {
@@ -224,14 +242,11 @@ async fn linger(footprint: Arc<Footprint>, grant: Option<Box<Grant>>) {
         _ = poll_fn(|cx| footprint.poll_evicted(cx)) => {}
     }
     footprint.reset_unless_empty();
-    drop(grant);
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use rustix::io::fcntl_dupfd_cloexec;
-    use rustix::process::{Resource, getrlimit};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio::task::coop::unconstrained;
@@ -252,7 +267,8 @@ mod tests {
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let accepted = listener.accept().await.unwrap().0;
         accepted.writable().await.unwrap();
-        let (mut socket, mut written) = (BoundedSocket::new(accepted, budget.clone(), eviction), 0);
+        let buffers = Arc::new(SendBuffers { budget: budget.clone(), lingering: Arc::new(Semaphore::new(1)) });
+        let (mut socket, mut written) = (BoundedSocket::new(accepted, buffers, eviction), 0);
         while let Some(bytes) = unconstrained(socket.write(&[7; 1024])).now_or_never() {
             written += bytes.unwrap();
         }
@@ -335,12 +351,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_socket_lingers_on_the_upper_half_of_the_file_descriptors() {
+    async fn a_socket_is_reset_at_its_close_if_too_many_linger() {
         let budget = Budget::new(LIMIT);
         let (socket, mut client, _) = filled(&budget).await;
-        let limit = getrlimit(Resource::Nofile).current.unwrap();
-        let upper = fcntl_dupfd_cloexec(&*socket.footprint.socket().unwrap(), (limit / 2 + 8).try_into().unwrap());
-        *socket.footprint.socket().unwrap() = TcpStream::from_std(upper.unwrap().into()).unwrap();
+        let _other = Arc::clone(&socket.buffers.lingering).try_acquire_owned().unwrap();
         drop(socket);
         assert_eq!(budget.used(), 0);
         assert_eq!(client.read_to_end(&mut vec![]).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);

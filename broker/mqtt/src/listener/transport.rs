@@ -50,7 +50,7 @@ pub(super) enum Refused {
     Banned(String),
     #[error("{0}")]
     TooFast(&'static str),
-    #[error("too many sockets wait for their admission, or few file descriptors are left")]
+    #[error("too many sockets wait for their admission, or few file descriptors or little memory are left")]
     NoPlace,
     #[error("too many clients of the address wait for their admission")]
     Crowded,

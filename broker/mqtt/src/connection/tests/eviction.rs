@@ -90,13 +90,13 @@ async fn messages_that_wait_for_a_connection_count_up_to_its_allowance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_unused_room_of_a_large_packet_does_not_count() {
+async fn the_unused_room_of_a_large_packet_counts_as_reserved() {
     let bench = bench();
     let mut client = bench.connect(V5).await;
     client.send_bytes(&encoded(&message(1, 200_000))[..40_000]).await;
     sleep(SECOND).await;
     assert!((160_000..161_000).contains(&bench.context.eviction().census().reserved_bytes));
-    assert!(!evict(&bench, 60_000) && evict(&bench, 40_000));
+    assert!(evict(&bench, 200_000));
 }
 
 #[tokio::test]

@@ -176,6 +176,35 @@ async fn thousands_of_stalled_connections_do_not_exhaust_the_memory() -> Result<
     Ok(())
 }
 
+/// Sockets that the cgroup reports stand for stored state, which can take more than three quarters of the limit (docs/testing.md#all-limits-at-once).
+#[tokio::test]
+async fn thousands_of_small_connections_do_not_exhaust_the_memory_that_stored_state_has_left() -> Result<()> {
+    const LIMIT_MIB: u64 = 512;
+    const STATE_MIB: u64 = 400;
+    allow_many_sockets()?;
+    let cgroup = Imitation::new()?;
+    let mut scene = Scene::start(cgroup.command()?, LIMIT_MIB).await?;
+    cgroup.report(STATE_MIB << 20)?;
+    let beginning = publish("upload", QoS::AtMostOnce, 0, 8000, false, V5)?.slice(..3500);
+    let stall = async |number| {
+        let mut stream = scene.subscriber(true, number).await.ok()?;
+        stream.write_all(&beginning).await.ok()?;
+        stream.flush().await.ok().map(|()| stream)
+    };
+    let count = usize::try_from(LIMIT_MIB * CONNECTIONS_PER_MIB)?;
+    let streams: Vec<_> = stream::iter(0..count).map(stall).buffer_unordered(32).collect().await;
+    let admitted = streams.iter().flatten().count();
+    let peak =
+        STATE_MIB + (memory(scene.local.pid(0)?, "VmHWM:")? - memory(scene.local.pid(0)?, "RssFile:")?) / (1 << 20);
+    println!("{peak} MiB at the peak; {admitted} of {count} clients are admitted");
+    ensure!(peak < LIMIT_MIB && admitted >= 1000, "{admitted} clients took the broker to {peak} MiB");
+    scene.work().await?;
+
+    cgroup.report(0)?;
+    wait::until("clients are admitted again", LIMIT, async || scene.subscriber(true, count).await.ok()).await?;
+    scene.local.crash().await
+}
+
 /// The worker holds a megabyte and each subscriber 60 kB, but the subscribers are of one user. They may keep an eighth of 256 MiB.
 #[tokio::test]
 async fn stalled_clients_are_evicted_while_a_larger_consumer_of_another_user_drains_its_queue() -> Result<()> {
@@ -193,7 +222,8 @@ async fn stalled_clients_are_evicted_while_a_larger_consumer_of_another_user_dra
     }
     assert_eq!(total(&scene.local, CLOSED).await, Some(0));
 
-    cgroup.report(900 << 20)?;
+    // Between the watermark and the ceiling.
+    cgroup.report(160 << 20)?;
     let closed = async || total(&scene.local, CLOSED).await.filter(|closed| *closed >= (SUBSCRIBERS / 4).into());
     wait::until("subscribers are evicted", LIMIT, closed).await?;
     for number in 0..50 {
