@@ -47,6 +47,7 @@ func incident(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
+	defer j.close()
 	run := &run{
 		journal: j, nodes: strings.Split(*brokers, ","), user: *user, password: *password, prefix: *prefix,
 		name: strconv.FormatInt(time.Now().UnixMilli(), 36), cut: *cut, pending: map[int]chan struct{}{},

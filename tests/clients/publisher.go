@@ -32,6 +32,7 @@ func publisher(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
+	defer j.close()
 	results := make(chan error)
 	for i := range *publishers {
 		p := &dispatcher{

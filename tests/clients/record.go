@@ -49,7 +49,7 @@ const (
 	kindArrived      = "arrived"
 )
 
-// journal appends records, each in one write, so that a killed client leaves only complete lines.
+// journal appends records, each in one write. The kernel can end a write at a page boundary when the process exits, so call close before.
 type journal struct {
 	mu   sync.Mutex
 	file *os.File
@@ -80,6 +80,11 @@ func (j *journal) write(r record) record {
 		os.Exit(1)
 	}
 	return r
+}
+
+// close waits for a write that is under way. Later writes block for ever, so that no job is acknowledged without its record.
+func (j *journal) close() {
+	j.mu.Lock()
 }
 
 func readJournal(path string) ([]record, error) {

@@ -30,6 +30,7 @@ func worker(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
+	defer j.close()
 	config := autopaho.ClientConfig{
 		ServerUrls:                    urls(*brokers),
 		KeepAlive:                     30,
