@@ -17,10 +17,11 @@ use tracing::{info, warn};
 use crate::adapters::AccessGuard;
 use crate::metrics::{Metrics, SocketMemory, anonymous_bytes, gauge_value};
 
-/// The rest of the memory is for queues, for buffers, for checkpoints, and for the code and the sockets, which the kernel charges to
-/// the container too. If stored state has taken the memory, its consumers must still be able to read.
+/// Five eighths of the limit. The rest is for queues, buffers, checkpoints and the code. The connections may keep an eighth, so that
+/// consumers can still read when stored state has filled the memory.
 const WATERMARK: Level = Level { from: 40, tolerated: 8 };
-/// Stored state at its peak, idle connections and the tolerated buffers together would exceed the limit.
+/// Seven eighths of the limit. Above it the number of clients is bounded too. Otherwise stored state at its peak, idle connections and
+/// an eighth in buffers would exceed the limit.
 const CEILING: Level = Level { from: 56, tolerated: 1 };
 /// Further clients that a broker accepts above the [`CEILING`], so that a consumer can return. With TLS they take 6 MiB.
 const SPARE_CLIENTS: u64 = 500;
@@ -50,6 +51,7 @@ pub(crate) struct Watermark {
 /// A level of the memory above which clients are evicted, in 64ths of `resources.limits.memory`.
 #[derive(Debug, Clone, Copy)]
 struct Level {
+    /// The memory at which the level begins.
     from: u64,
     /// What all connections may hold above it.
     tolerated: u64,
@@ -126,7 +128,8 @@ impl Memory {
 struct History {
     /// The number of clients from which on new ones are refused; `None` below the ceiling.
     most_clients: Option<u64>,
-    /// Time and [held](Memory::held) bytes of the last eviction, if it found no client. Sockets of peers count as held too.
+    /// Time and [held](Memory::held) bytes of the last eviction, if it found no client. That happens because those bytes include the
+    /// sockets of peers.
     futile: Option<(Instant, u64)>,
 }
 
@@ -138,17 +141,19 @@ impl History {
         self.most_clients.is_some_and(|most| memory.clients >= most)
     }
 
-    /// Returns whether an eviction would probably find no client. It takes a system call for each.
+    /// Returns whether an eviction would probably find no client. It would cost a system call for each client.
     fn is_futile(&self, memory: Memory) -> bool {
         self.futile.is_some_and(|(at, held)| at.elapsed() < FUTILE_PAUSE && memory.held() < held + memory.bytes(1))
     }
 }
 
 impl Watermark {
-    /// Runs until it is dropped, and ends only after a panic. It has a thread of its own, since the clients that fill the memory also keep the runtime busy.
+    /// Watches the memory until this future is dropped; it resolves only after a panic.
+    ///
+    /// The work has a thread of its own, since the clients that fill the memory also keep the runtime busy.
     pub(crate) async fn watch(self) {
         let (_running, stopped) = sync_channel(0);
-        // The hook has reported a panic, and the end of this task ends the process.
+        // The only error is a panic, which is logged already. The supervisor ends the process when this task ends.
         drop(spawn_blocking(move || self.watch_until(&stopped)).await);
     }
 

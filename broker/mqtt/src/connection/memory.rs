@@ -161,7 +161,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Ends a connection that is evicted.
     pub(super) fn update_footprint(&self, footprint: &Footprint) -> Result<(), Ending> {
         let unused = self.input.reserved().saturating_sub(self.input.unfinished());
-        // Each receiver counts a shared payload in full. The budget closes the clients for which more than the allowance waits.
+        // Capped, because each receiver counts a shared payload in full. The budget deals with clients for which more waits.
         let waiting = self.memory.backlog.bytes().min(ALLOWANCE);
         footprint.set_buffers(self.memory.charge.bytes() + waiting, unused);
         Ok(footprint.check()?)

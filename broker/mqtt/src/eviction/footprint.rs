@@ -91,7 +91,7 @@ impl Footprint {
     /// Locks the socket.
     ///
     /// # Errors
-    /// Fails if the socket is gone; after an eviction like [`Footprint::check`].
+    /// Fails if the socket was reset. The error is that of [`Footprint::check`] if the client is evicted.
     pub(crate) fn socket(&self) -> io::Result<MappedMutexGuard<'_, TcpStream>> {
         let gone = |_| self.check().err().unwrap_or_else(|| io::ErrorKind::NotConnected.into());
         MutexGuard::try_map(self.socket.lock(), Option::as_mut).map_err(gone)
@@ -102,7 +102,7 @@ impl Footprint {
         self.socket.lock().as_ref().is_some_and(|socket| queues(socket).unsent >= bytes)
     }
 
-    /// Resets the connection if the kernel holds [`MIN_BYTES`] for it. Otherwise the client can still read why it is closed.
+    /// Resets the connection if the kernel holds at least [`MIN_BYTES`] for it. An emptier socket stays, so that its client can read the DISCONNECT.
     pub(crate) fn reset_unless_empty(&self) {
         let socket = self.socket.lock().take_if(|socket| queues(socket).sum() >= MIN_BYTES);
         if let Some(socket) = socket {
@@ -163,6 +163,7 @@ fn queues(socket: &TcpStream) -> Queues {
     Queues { unread: unread as usize, unsent: unsent as usize }
 }
 
+/// Converts a number of bytes for an atomic counter; 4 GiB and more saturate.
 fn narrow(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }

@@ -37,7 +37,7 @@ pub struct Census {
     pub reserved_bytes: usize,
 }
 
-/// The goal of one eviction. It ends as soon as one of the two is reached.
+/// The goal of one eviction. The eviction ends when it has freed `excess`, or when only `tolerated` is left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Demand {
     /// Bytes to free.
@@ -64,7 +64,7 @@ impl Eviction {
         footprint
     }
 
-    /// Counts the clients, and forgets those that have left. The owner must call it at intervals, or 120 bytes stay of each.
+    /// Counts the clients, and forgets those that have left. Call it at intervals: until then each of those keeps 120 bytes.
     pub fn census(&self) -> Census {
         let (mut clients, mut census) = (self.clients.lock(), Census::default());
         clients.retain(|client| {
@@ -116,7 +116,10 @@ fn victims<C>(mut clients: Vec<Measured<C>>, demand: Demand) -> Vec<Measured<C>>
     // The rank of a client is what its user holds once the larger clients of that user are gone.
     let (mut ranked, mut user, mut sum) = (Vec::with_capacity(clients.len()), None, 0);
     for client in clients {
-        sum = client.bytes + if user.replace(client.user) == Some(client.user) { sum } else { 0 };
+        if user.replace(client.user) != Some(client.user) {
+            sum = 0;
+        }
+        sum += client.bytes;
         ranked.push((sum, client));
     }
     ranked.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
@@ -125,7 +128,7 @@ fn victims<C>(mut clients: Vec<Measured<C>>, demand: Demand) -> Vec<Measured<C>>
         if excess == 0 || total <= demand.tolerated {
             break;
         }
-        // Its reserved room goes to the next large packet that waits.
+        // Reserved room does not count as freed, because the next large packet takes it at once.
         excess = excess.saturating_sub(client.bytes.saturating_sub(client.reserved));
         total -= client.bytes;
         victims.push(client);

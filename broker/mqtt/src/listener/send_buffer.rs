@@ -35,7 +35,7 @@ const LINGER: Duration = Duration::from_secs(10);
 /// The bounds that the send buffers of a node share.
 #[derive(Debug)]
 pub(crate) struct SendBuffers {
-    /// For the grants.
+    /// Bytes of all [grants](Grant).
     pub(crate) budget: Budget,
     /// One permit for each closed socket that may still linger.
     lingering: Arc<Semaphore>,
@@ -53,7 +53,7 @@ impl SendBuffers {
 /// A client's socket whose unsent bytes are bounded. Once the client is [evicted](crate::eviction), reads fail, and so do writes that would wait.
 #[derive(Debug)]
 pub(super) struct BoundedSocket {
-    /// Has the socket.
+    /// Holds the socket, which an eviction may reset from another thread.
     footprint: Arc<Footprint>,
     buffers: Arc<SendBuffers>,
     /// Boxed, since most sockets have none.
