@@ -53,7 +53,7 @@ pub(crate) struct Watermark {
 struct Level {
     /// The memory at which the level begins.
     from: u64,
-    /// What all connections may hold above it.
+    /// The memory that all connections together may keep while the process is above this level.
     tolerated: u64,
 }
 
@@ -123,7 +123,7 @@ impl Memory {
     }
 }
 
-/// What earlier looks have found.
+/// State that is kept from one reading of the memory to the next.
 #[derive(Debug, Default)]
 struct History {
     /// The number of clients from which on new ones are refused; `None` below the ceiling.

@@ -80,7 +80,7 @@ pub(crate) struct Places(Arc<Mutex<Taken>>);
 struct Taken {
     free: usize,
     all: usize,
-    /// Whether no place is given, however many are free.
+    /// If true, [`Places::take`] refuses every socket, even if places are free.
     is_closed: bool,
     by_source: HashMap<IpAddr, usize>,
     /// Sockets that wait for a PROXY header, by the order of their arrival. Dropping a sender displaces its socket.

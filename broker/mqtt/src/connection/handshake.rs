@@ -3,7 +3,6 @@
 //! [`accept`] is called once per socket, by the connection task. Invariant: CONNECT is handled only when it is
 //! complete, and packets after it, except AUTH, only when a successful CONNACK was queued ([MQTT-3.1.4-6]).
 
-use std::future::poll_fn;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -298,7 +297,7 @@ async fn unless_drained<T>(
 async fn unless_evicted<T>(step: impl Future<Output = Result<T, Refusal>>, arrival: &Arrival) -> Result<T, Refusal> {
     tokio::select! {
         biased;
-        evicted = poll_fn(|cx| arrival.footprint.poll_evicted(cx)) => Err(evicted.into()),
+        evicted = arrival.footprint.evicted() => Err(evicted.into()),
         done = step => done,
     }
 }

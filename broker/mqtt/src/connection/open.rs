@@ -5,7 +5,7 @@
 //! not read, and its keep alive does not run meanwhile.
 
 use std::convert::Infallible;
-use std::future::{pending, poll_fn};
+use std::future::pending;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -321,7 +321,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                     revision = &mut rules => { rules.set(changed(revision)); Wake::Rules }
                     () = Pace::admission(self.pace.as_deref_mut()) => Wake::Admitted,
                     () = &mut leave => Wake::Leave,
-                    evicted = poll_fn(|cx| footprint.poll_evicted(cx)) => return Err(evicted.into()),
+                    evicted = footprint.evicted() => return Err(evicted.into()),
                     () = &mut timer => Wake::Timer,
                 };
                 self.memory.backlog.set_busy(true);

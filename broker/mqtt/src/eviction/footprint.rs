@@ -1,5 +1,6 @@
 //! The memory that one client takes in the process and in the kernel.
 
+use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::task::{Context, Poll};
@@ -8,6 +9,7 @@ use futures::task::AtomicWaker;
 use nix::sys::socket::getsockopt;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::net::TcpStream;
+use tracing::debug;
 
 use self::option::MemoryInfo;
 use super::MIN_BYTES;
@@ -26,7 +28,7 @@ mod option {
     );
 }
 
-/// What the task of a client shares with the [`Eviction`](super::Eviction).
+/// The socket of one client and the counters of its memory. The client's task and the [`Eviction`](super::Eviction) share it.
 #[derive(Debug)]
 pub(crate) struct Footprint {
     /// `None` once it is reset. The task locks it for each read and write.
@@ -140,6 +142,11 @@ impl Footprint {
         self.task.register(cx.waker());
         self.check().err().map_or(Poll::Pending, Poll::Ready)
     }
+
+    /// Returns a future for [`Footprint::poll_evicted`].
+    pub(crate) fn evicted(&self) -> impl Future<Output = io::Error> {
+        poll_fn(move |cx| self.poll_evicted(cx))
+    }
 }
 
 /// Bytes that the kernel has allocated for a socket, with the overhead of small segments.
@@ -157,9 +164,12 @@ impl Queues {
     }
 }
 
-/// Returns empty queues if the kernel does not tell.
+/// Reads `SO_MEMINFO`. Returns empty queues if that fails, as it does in sandboxes without this option.
 fn queues(socket: &TcpStream) -> Queues {
-    let [unread, .., unsent] = getsockopt(socket, MemoryInfo).unwrap_or_default();
+    let [unread, .., unsent] = getsockopt(socket, MemoryInfo).unwrap_or_else(|error| {
+        debug!(%error, "failed to read the memory of a client socket; it counts as empty");
+        [0; 6]
+    });
     Queues { unread: unread as usize, unsent: unsent as usize }
 }
 

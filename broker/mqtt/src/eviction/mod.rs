@@ -26,7 +26,7 @@ pub struct Eviction {
     clients: Arc<Mutex<Vec<Weak<Footprint>>>>,
 }
 
-/// What is known about all clients without a system call.
+/// Totals over all clients of a node. They leave out the buffers in the kernel, which would take system calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Census {
     /// Their number, admitted or not.

@@ -46,7 +46,7 @@ async fn socket(eviction: &Eviction) -> (Arc<Footprint>, TcpStream) {
     (eviction.register(Some(listener.accept().await.unwrap().0)), client)
 }
 
-/// Sends bytes that nobody reads, and waits until the footprint shows them.
+/// Writes 10 kB to the socket, and waits until the footprint counts them as unread bytes.
 async fn fill(footprint: &Footprint, client: &mut TcpStream) {
     let before = footprint.bytes();
     client.write_all(&[7; 10_000]).await.unwrap();

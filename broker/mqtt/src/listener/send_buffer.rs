@@ -4,7 +4,6 @@
 //! suits the speed of its link, and is delivered after a close without a reset. So a socket may use it, but beyond [`FREE_BYTES`] only as far as a
 //! budget has room. The limit is `TCP_NOTSENT_LOWAT`, which does not count the bytes in flight.
 
-use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::Shutdown;
 use std::pin::Pin;
@@ -239,7 +238,7 @@ async fn linger(footprint: Arc<Footprint>, _grant: Option<Box<Grant>>, _permit: 
     };
     tokio::select! {
         _ = timeout(LINGER, delivered) => {}
-        _ = poll_fn(|cx| footprint.poll_evicted(cx)) => {}
+        _ = footprint.evicted() => {}
     }
     footprint.reset_unless_empty();
 }

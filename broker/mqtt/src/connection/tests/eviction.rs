@@ -20,7 +20,7 @@ use crate::eviction::Demand;
 use crate::listener::Transport;
 use crate::session::Event;
 
-/// Evicts one client, if all together hold more than `tolerated` bytes. Returns whether it did.
+/// Evicts one client if the clients hold more than `tolerated` bytes in total. Returns whether a client was evicted.
 fn evict(bench: &Bench, tolerated: usize) -> bool {
     bench.context.eviction().evict(Demand { excess: 1, tolerated }) == 1
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -68,24 +69,24 @@ impl Cgroup {
         self.imitation.as_ref().map_or_else(|| Ok(Command::new(binary()?)), Imitation::command)
     }
 
-    /// Moves a broker with a limit in bytes into the cgroup. Measures it every 2 ms until it ends.
-    pub(super) fn confine(self: &Arc<Self>, pid: u32, limit: u64) -> Result<()> {
+    /// Moves a broker with a limit in bytes into the cgroup. Returns a thread that samples it every 2 ms, and that ends when a
+    /// sample fails, as it does after the end of the broker.
+    pub(super) fn confine(self: &Arc<Self>, pid: u32, limit: u64) -> Result<JoinHandle<()>> {
         if self.imitation.is_some() {
             fs::write(self.folder.join("memory.kmem.tcp.limit_in_bytes"), "1T")?;
         } else {
-            // What the process has allocated so far stays charged to its former cgroup.
+            // The kernel does not move the charge for existing pages to the new cgroup, so the limit is lowered by them.
             fs::write(self.folder.join("memory.max"), (limit - memory(pid, "RssAnon:")?).to_string())?;
         }
         fs::write(self.folder.join("cgroup.procs"), pid.to_string())?;
         let cgroup = Arc::clone(self);
         cgroup.measure(pid)?;
         // A thread, since the tasks of the attackers keep the runtime busy.
-        std::thread::spawn(move || {
+        Ok(std::thread::spawn(move || {
             while cgroup.measure(pid).is_ok() {
                 std::thread::sleep(Duration::from_millis(2));
             }
-        });
-        Ok(())
+        }))
     }
 
     /// Returns the most bytes that the broker and its sockets have taken together.

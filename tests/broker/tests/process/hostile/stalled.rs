@@ -130,7 +130,7 @@ async fn attack(stall: Stall, limit: u64) -> Result<()> {
     let command = cgroup.as_deref().map_or_else(|| Ok(Command::new(binary()?)), Cgroup::command)?;
     let (mut scene, time) = (Scene::start(command, limit).await?, duration()?);
     let (pid, count) = (scene.local.pid(0)?, usize::try_from(limit * CONNECTIONS_PER_MIB)?);
-    cgroup.as_ref().map(|cgroup| cgroup.confine(pid, limit << 20)).transpose()?;
+    let sampler = cgroup.as_ref().map(|cgroup| cgroup.confine(pid, limit << 20)).transpose()?;
     let mut streams = scene.subscribers(stall == Stall::TlsUploads, count).await?;
     if stall == Stall::Downloads {
         for _ in 0..8 {
@@ -152,6 +152,7 @@ async fn attack(stall: Stall, limit: u64) -> Result<()> {
     }
     sleep(time).await;
     let resident = memory(pid, "VmHWM:").context("the broker was killed")?;
+    ensure!(sampler.is_none_or(|sampler| !sampler.is_finished()), "the sampler has failed, so the peak is unknown");
     let peak = cgroup.map_or(resident, |cgroup| cgroup.peak()) >> 20;
     let closed = total(&scene.local, CLOSED).await.context("the broker has no metrics")?;
     println!("{stall:?}: {peak} MiB at the peak; {closed} of {count} connections are closed");
