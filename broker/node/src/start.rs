@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicU64;
 use covey_contract::config::Config;
 use covey_core::shard::Effect;
 use covey_log::segment::Log;
-use covey_mqtt::budget::Budget;
+use covey_mqtt::budget::{Budget, Overdraft};
 use covey_mqtt::connection::UserRates;
 use covey_mqtt::scheduler::Class;
 use covey_peer::Pool;
@@ -250,7 +250,7 @@ impl Parts {
             incoming: incoming.clone(),
             handoff: handoff.clone(),
             observer,
-            budget,
+            overdraft: Overdraft::new(budget),
             request_window: Budget::new(REQUEST_WINDOW_BYTES),
             unanswered: Unanswered::default(),
             will_wait: WillWait::default(),

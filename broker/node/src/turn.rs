@@ -35,14 +35,14 @@ impl Turn {
 
 #[cfg(test)]
 mod tests {
-    use covey_mqtt::budget::{Backlog, Budget};
+    use covey_mqtt::budget::{Backlog, Budget, Overdraft};
     use futures::FutureExt as _;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn a_task_yields_after_it_has_crowded_a_connection() {
-        let (mut turn, backlog) = (Turn::default(), Backlog::new(Budget::new(1 << 20)));
+        let (mut turn, backlog) = (Turn::default(), Backlog::new(Overdraft::new(Budget::new(1 << 20)), "user"));
         let mut yields = || turn.run(|| backlog.report_crowding()).now_or_never().is_none();
         assert_eq!([yields(), yields()], [false, false]);
         let _waiting = backlog.admit_qos0(200_000);

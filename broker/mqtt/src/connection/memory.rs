@@ -3,6 +3,8 @@
 //! A connection is *behind* while more than [`ALLOWANCE`] waits for its client: messages that the client has not read or has no
 //! room for, or a packet that it has not finished. Large [`Records`] count in the same way. Publishes that wait for the cluster only pause it, since they are not the
 //! client's fault, and neither are messages that wait for acknowledgements which the node does not read.
+//!
+//! None of this applies to a connection while it has borrowed all that it holds from the [`Overdraft`](crate::budget::Overdraft).
 
 use std::time::Duration;
 
@@ -46,6 +48,8 @@ pub(super) struct Memory {
     looks_at_packet: u8,
     /// Part of [`GRACE`] that is left.
     grace: u8,
+    /// True if the overdraft has lent all that the connection held after its last turn.
+    has_borrowed: bool,
     /// Bytes that the client has read, or has sent of a large packet, since the first of `looks_behind`.
     progress: u32,
 }
@@ -61,6 +65,7 @@ impl Memory {
             looks_behind: 0,
             looks_at_packet: 0,
             grace: GRACE,
+            has_borrowed: false,
             progress: 0,
         }
     }
@@ -72,6 +77,11 @@ impl Memory {
     /// Notes that a packet is complete.
     pub(super) fn note_packet(&mut self) {
         self.looks_at_packet = 0;
+    }
+
+    /// Returns whether the budget is exceeded, and the connection has not borrowed what it holds.
+    fn is_short(&self) -> bool {
+        self.backlog.node().is_exceeded() && !self.has_borrowed
     }
 
     /// Lets the patience begin again if it is over and the client makes progress.
@@ -92,7 +102,7 @@ impl Memory {
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Returns whether the client is not read until the node holds less. A packet that has its room is read to its end.
     pub(super) fn waits_for_memory(&self) -> bool {
-        self.memory.backlog.node().is_exceeded() && self.depends_on_memory()
+        self.memory.is_short() && self.depends_on_memory()
     }
 
     /// Counts bytes from the client. Those of a large packet are progress: its room is free when it is complete.
@@ -112,10 +122,11 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// thousands of filters.
     ///
     /// # Errors
-    /// Ends the connection if that is more than [`ALLOWANCE`] while the budget is exhausted.
+    /// Ends the connection if that is more than [`ALLOWANCE`] while the budget is exhausted, and it cannot borrow them.
     pub(super) fn admit_request(&self, size: usize, filters: usize) -> Result<usize, Ending> {
         let bytes = size + filters * REQUESTED_FILTER_BYTES;
-        if bytes > ALLOWANCE && self.memory.backlog.node().is_exhausted() {
+        let backlog = &self.memory.backlog;
+        if bytes > ALLOWANCE && backlog.node().is_exhausted() && !backlog.borrow(self.replies.bytes() + bytes) {
             return Err(Close::MemoryLimit.into());
         }
         Ok(bytes)
@@ -131,19 +142,18 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         // A write also stalls when the task has used up its turn.
         let is_unread = self.output.stalled().is_some() && has_budget_remaining();
         self.memory.backlog.set_blocked(is_unread || self.deliveries.holds_qos0());
+        self.renew_loan();
         let is_behind = self.is_behind();
-        let node = self.memory.backlog.node();
         // A paused client is not behind, so it would keep the room for as long as its rates make it wait.
-        if self.input.needs_room() && !node.is_exceeded() && !self.is_paced() && !self.subscribes_too_fast() {
+        if self.input.needs_room() && !self.memory.is_short() && !self.is_paced() && !self.subscribes_too_fast() {
             self.input.reserve_packet();
             self.memory.looks_at_packet = 0;
         }
-        self.memory
-            .charge
-            .set(self.input.capacity() + self.output.copied() + self.replies.bytes() + self.checks.bytes());
+        self.memory.charge.set(self.own_bytes() + self.output.copied());
         if !is_behind {
             self.memory.looks_behind = 0;
-        } else if node.is_exhausted() {
+        } else if self.memory.backlog.node().is_exhausted() && !self.renew_loan() {
+            // It asks again, because another thread may have queued a message since the first time.
             return Err(Close::MemoryLimit.into());
         }
         // The queue of a session grows without a turn while the client acknowledges nothing.
@@ -153,6 +163,25 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.memory.next_look = Some(Instant::now() + LOOK_EVERY);
         }
         Ok(())
+    }
+
+    /// Returns the bytes of the packets that the client has sent and the connection still holds.
+    fn own_bytes(&self) -> usize {
+        self.input.capacity() + self.replies.bytes() + self.checks.bytes()
+    }
+
+    /// Borrows all that the connection holds and the room for its next packet, if the budget is exceeded. Each turn asks again, so a user
+    /// that has come first returns a part of the overdraft to later ones. Returns whether it has borrowed.
+    fn renew_loan(&mut self) -> bool {
+        let backlog = &self.memory.backlog;
+        let needed = || self.own_bytes() + self.input.missing_room() + self.output.len() + backlog.bytes();
+        if let Some(bytes) = backlog.node().is_exceeded().then(needed).filter(|bytes| *bytes > ALLOWANCE) {
+            self.memory.has_borrowed = backlog.renew_loan(bytes);
+        } else {
+            backlog.repay();
+            self.memory.has_borrowed = false;
+        }
+        self.memory.has_borrowed
     }
 
     /// Tells an [eviction](crate::eviction) how much memory the connection holds.
@@ -175,8 +204,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         if self.memory.next_look.take_if(|due| *due <= now).is_none() {
             return Ok(());
         }
-        let is_exceeded = self.memory.backlog.node().is_exceeded();
-        let count = |looks: u8, counts: bool| if counts && is_exceeded { looks + 1 } else { 0 };
+        let is_short = self.memory.is_short();
+        let count = |looks: u8, counts: bool| if counts && is_short { looks + 1 } else { 0 };
         self.memory.looks_behind = count(self.memory.looks_behind, self.is_behind());
         self.memory.grant_grace();
         self.memory.looks_at_packet = count(self.memory.looks_at_packet, self.waits_inside_packet());

@@ -107,12 +107,24 @@ impl Input {
         self.large_packet().filter(|size| *size <= self.capacity()).unwrap_or(0)
     }
 
-    /// Makes room for the rest of a large packet and the read that completes it. All or nothing: clients with half a packet
-    /// each could fill the budget, and none could go on.
-    pub(super) fn reserve_packet(&mut self) {
+    /// Returns the bytes of a buffer for a large packet and the read that completes it.
+    fn packet_room(&self) -> usize {
         // The decoder may not have seen the size yet.
-        let size = self.large_packet().unwrap_or(0).min(self.max_packet_size as usize);
-        self.bytes.reserve((size + LONG_READ).saturating_sub(self.bytes.len()));
+        self.large_packet().unwrap_or(0).min(self.max_packet_size as usize) + LONG_READ
+    }
+
+    /// Returns the bytes by which the buffer has to grow for the rest of a large packet.
+    pub(super) fn missing_room(&self) -> usize {
+        if self.needs_room() { self.packet_room().saturating_sub(self.capacity()) } else { 0 }
+    }
+
+    /// Makes room for the rest of a large packet. All or nothing: clients with half a packet each could fill the budget, and none
+    /// could go on.
+    pub(super) fn reserve_packet(&mut self) {
+        // `reserve` may double the capacity, which is more than the connection has borrowed.
+        let mut bytes = BytesMut::with_capacity(self.packet_room());
+        bytes.extend_from_slice(&self.bytes);
+        self.bytes = bytes;
     }
 
     /// Returns the next packet if it is a request that is not too large, and all of it or [`SHORT_READ`] is buffered. A header alone

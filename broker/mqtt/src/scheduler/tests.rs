@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 
 use super::queue::{LINK_PATIENCE, SLICE};
 use super::*;
-use crate::budget::{Backlog, Budget};
+use crate::budget::{Backlog, Budget, Overdraft};
 
 const CROWD: Class = Class::User(1);
 const OTHER: Class = Class::User(2);
@@ -134,7 +134,7 @@ async fn a_sender_waits_for_receivers_that_lag_and_a_link_does_so_for_a_limited_
 #[tokio::test(start_paused = true)]
 async fn a_receiver_lags_with_a_long_backlog_or_with_any_while_the_node_holds_much() {
     let (scheduler, node) = (Scheduler::new(1), Budget::new(1 << 20));
-    let backlog = Backlog::new(node.clone());
+    let backlog = Backlog::new(Overdraft::new(node.clone()), "user");
     let is_ahead = || {
         let mut sender = scheduler.run(OTHER, poll_fn(|_| Poll::Ready(backlog.admit(100))));
         (&mut sender).now_or_never().unwrap();

@@ -131,7 +131,7 @@ impl NodeSessions {
 
     /// Returns the budget of all connections.
     pub(crate) fn budget(&self) -> &Budget {
-        &self.0.budget
+        self.0.overdraft.node()
     }
 
     /// Commits a claim, and returns its connection and its outcome. Returns `None` if the shard did not answer in time; a
@@ -206,7 +206,7 @@ impl NodeSessions {
     ) -> Connected<NodeSession> {
         let context = &self.0;
         let (events, receiver) = events::channel();
-        let backlog = Backlog::new(context.budget.clone());
+        let backlog = Backlog::new(context.overdraft.clone(), &request.principal);
         let state = if claimed.durable {
             SessionState::Durable(Inflight::default())
         } else {

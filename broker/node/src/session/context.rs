@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use covey_contract::config::Config;
 use covey_core::shard::Limits;
-use covey_mqtt::budget::Budget;
+use covey_mqtt::budget::{Budget, Overdraft};
 use covey_types::{NodeEpoch, NodeId};
 use tokio_util::task::TaskTracker;
 
@@ -45,8 +45,8 @@ pub(crate) struct SessionContext {
     pub(crate) handoff: Arc<Handoff>,
     /// Counts dropped messages, and measures acknowledgements.
     pub(crate) observer: Arc<dyn Observer>,
-    /// Counts the bytes that connections hold.
-    pub(crate) budget: Budget,
+    /// Has the budget, which counts the bytes that connections hold.
+    pub(crate) overdraft: Overdraft,
     /// Counts the SUBSCRIBEs and UNSUBSCRIBEs of durable sessions that have no answer.
     pub(crate) request_window: Budget,
     /// Publishes that wait for their acknowledgement.

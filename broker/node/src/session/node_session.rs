@@ -58,7 +58,7 @@ impl NodeSession {
             return Begun::Routed(pending.under(permit));
         }
         let (publish, receiver) = QueuedPublish::new(message, &self.local.client, reservation);
-        match queue.push(publish, &self.context.budget) {
+        match queue.push(publish, &self.local.backlog) {
             Ok(Some(routing)) => {
                 let session = self.clone();
                 self.spawn("queued publishes", async move {
@@ -132,7 +132,7 @@ impl NodeSession {
 
     /// Sends a step of a QoS 2 exchange to the session's shard. It can outlive the connection, so it has a charge of its own.
     pub(super) fn exchange(&self, operation: Operation) -> oneshot::Receiver<Outcome> {
-        self.shard().call_charged(operation, self.context.budget.charge(exchange_bytes(&self.local.client)))
+        self.shard().call_charged(operation, self.context.overdraft.node().charge(exchange_bytes(&self.local.client)))
     }
 
     /// Returns whether a refused QoS 2 publish has ended, so that the next PUBLISH with its packet id is another message
@@ -336,7 +336,7 @@ impl Session for NodeSession {
         }
         // A session that was taken over or closed by the node has been removed already.
         let is_owner = self.context.registry.begin_removal(local);
-        self.queue.lock().end_connection(ended.drop_will, is_owner, &self.context.budget);
+        self.queue.lock().end_connection(ended.drop_will, is_owner, self.context.overdraft.node());
         local.taken.notify_waiters();
         let committed = if is_owner { self.commit_end(ended) } else { None };
         // Last, or the next claim of this client could overtake the end on another thread, and publish the will.

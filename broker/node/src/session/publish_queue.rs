@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_core::shard::Outcome;
-use covey_mqtt::budget::{ALLOWANCE, Budget, Charge};
+use covey_mqtt::budget::{ALLOWANCE, Backlog, Budget, Charge};
 use covey_mqtt::session::Message;
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::oneshot;
@@ -221,18 +221,26 @@ impl PublishQueue {
     ///
     /// # Errors
     /// Returns [`Overfull`] if a QoS 0 message does not fit.
-    pub(super) fn push(&mut self, mut publish: QueuedPublish, node: &Budget) -> Result<Option<DropGuard>, Overfull> {
+    pub(super) fn push(
+        &mut self,
+        mut publish: QueuedPublish,
+        backlog: &Backlog,
+    ) -> Result<Option<DropGuard>, Overfull> {
         // A large one has nearly all of its buffer.
         if message::size(&publish.message) < ALLOWANCE {
             publish.message = message::detached(&publish.message);
         }
         let bytes = qos_0_bytes(&publish.message);
         if publish.message.qos == QoS::AtMostOnce {
-            let lacks_memory = node.is_exceeded() && self.qos_0_bytes + bytes > ALLOWANCE && !self.waiting.is_empty();
-            if lacks_memory || self.qos_0_bytes > MAX_QOS_0_BYTES {
+            if self.qos_0_bytes > MAX_QOS_0_BYTES {
                 return Err(Overfull);
             }
-            publish.message.payload = node.attach(std::mem::take(&mut publish.message.payload), bytes);
+            let mut payload = std::mem::take(&mut publish.message.payload);
+            let beside = if self.waiting.is_empty() { 0 } else { self.qos_0_bytes };
+            if backlog.node().is_exceeded() && beside + bytes > ALLOWANCE {
+                payload = backlog.borrow_for(payload, bytes).ok_or(Overfull)?;
+            }
+            publish.message.payload = backlog.node().attach(payload, bytes);
         }
         self.qos_0_bytes += bytes;
         self.unrouted_bytes += publish.bytes;
@@ -343,8 +351,30 @@ mod tests {
     use bytes::Bytes;
     use covey_codec::MqttStr;
     use covey_codec::packet::PublishProperties;
+    use covey_mqtt::budget::Overdraft;
 
     use super::*;
+
+    fn backlog(limit: usize) -> Backlog {
+        Backlog::new(Overdraft::new(Budget::new(limit)), "user")
+    }
+
+    /// The part of a single user is a twelfth of the budget. Each queue is that of another connection.
+    #[test]
+    fn above_the_budget_large_messages_at_qos_0_wait_only_as_far_as_their_user_can_borrow() {
+        let backlog = backlog(12 * 350_000);
+        let _others = backlog.node().charge(12 * 350_000 + 1);
+        let queue = |_| {
+            let (topic, payload, properties) =
+                (message::text("a"), vec![0; 100_000].into(), PublishProperties::default());
+            let (message, mut queue) =
+                (Message { topic, payload, qos: QoS::AtMostOnce, retain: true, properties }, PublishQueue::default());
+            queue.push(QueuedPublish::new(message, "c", None).0, &backlog).ok().map(|_| queue)
+        };
+        for _ in 0..2 {
+            assert_eq!((0..10).map_while(queue).collect::<Vec<_>>().len(), 3);
+        }
+    }
 
     #[test]
     fn a_small_publish_does_not_keep_the_buffer_from_which_it_was_read() {
@@ -358,7 +388,7 @@ mod tests {
         let message =
             Message { topic: text, payload: buffer.slice(..5), qos: QoS::ExactlyOnce, retain: true, properties };
         let publish = QueuedPublish::new(message.clone(), "c", None).0;
-        queue.push(publish, &Budget::new(0)).unwrap();
+        queue.push(publish, &backlog(0)).unwrap();
         let queued = queue.pop().unwrap().message;
         assert_eq!(queued, message);
         drop(message);
@@ -377,7 +407,7 @@ mod tests {
                 retain: false,
                 properties: PublishProperties::default(),
             };
-            queue.push(QueuedPublish::new(message, "c", None).0, &Budget::new(0)).unwrap();
+            queue.push(QueuedPublish::new(message, "c", None).0, &backlog(0)).unwrap();
         }
         while let Some(publish) = queue.pop() {
             publish.subscribed.unwrap().wait().await;
@@ -393,7 +423,7 @@ mod tests {
                 (message::text("a"), vec![0; 10 << 10].into(), PublishProperties::default());
             let message = Message { topic, payload, qos: QoS::AtMostOnce, retain: true, properties };
             let publish = QueuedPublish::new(message, "c", None).0;
-            queue.push(publish, &Budget::new(usize::MAX)).ok()?;
+            queue.push(publish, &backlog(usize::MAX)).ok()?;
             if let Some(pause) = queue.pause() {
                 return Some(pause);
             }

@@ -39,7 +39,7 @@ impl NodeSession {
             return request;
         }
         let session = self.clone();
-        let charges = [&self.context.budget, &self.context.request_window].map(|budget| budget.charge(bytes));
+        let charges = [self.context.overdraft.node(), &self.context.request_window].map(|budget| budget.charge(bytes));
         let (answer, answered) = oneshot::channel();
         let running = async move {
             let codes = tokio::select! {

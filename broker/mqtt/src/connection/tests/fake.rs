@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use crate::budget::{Backlog, Budget};
+use crate::budget::{Backlog, Budget, Overdraft};
 use crate::connection::{AuthRequest, AuthStep, Denial, Denied, Guard, Principal};
 use crate::events;
 use crate::scheduler::Scheduler;
@@ -72,6 +72,8 @@ pub(super) struct Fake {
     pub(super) congested: AtomicBool,
     /// Of all sessions, on a node with a budget of 1 MiB.
     pub(super) backlog: Backlog,
+    /// The overdraft of that node.
+    pub(super) overdraft: Overdraft,
     scheduler: Scheduler,
 }
 
@@ -91,9 +93,10 @@ impl Default for Fake {
             known: true,
             events: Vec::new(),
         };
-        let backlog = Backlog::new(Budget::new(1 << 20));
+        let overdraft = Overdraft::new(Budget::new(1 << 20));
+        let (backlog, scheduler) = (Backlog::new(overdraft.clone(), "user"), Scheduler::new(1));
         let (serving, full) = (AtomicBool::new(true), AtomicBool::new(false));
-        Self { state: Mutex::new(state), serving, full, congested: false.into(), backlog, scheduler: Scheduler::new(1) }
+        Self { state: Mutex::new(state), serving, full, congested: false.into(), backlog, overdraft, scheduler }
     }
 }
 

@@ -13,7 +13,7 @@ use super::counts::Count;
 use super::deliver::delivery;
 use super::fake::{Call, FakeSession, Node, Rules};
 use super::{Bench, SECOND, V5, V311, limits};
-use crate::budget::Charge;
+use crate::budget::{Backlog, Charge};
 use crate::connection::{Closed, Connection, Limits};
 use crate::session::Event;
 
@@ -30,9 +30,16 @@ fn a_connection_keeps_its_size_class() {
     assert!(size <= 768, "{size}");
 }
 
-/// Charges the budget of the node this many times, and a byte more.
-pub(super) fn others(bench: &Bench, times: usize) -> Charge {
-    bench.fake.backlog.node().charge((times << 20) + 1)
+/// Charges the budget of the node this many times, and a byte more. The client's user has borrowed its part of the overdraft.
+pub(super) fn others(bench: &Bench, times: usize) -> (Charge, Backlog) {
+    crowd(bench, "user", times)
+}
+
+/// Does the same for clients of this user.
+pub(super) fn crowd(bench: &Bench, user: &str, times: usize) -> (Charge, Backlog) {
+    let backlog = Backlog::new(bench.fake.overdraft.clone(), user);
+    assert!(backlog.renew_loan((1 << 20) / 12));
+    (backlog.node().charge((times << 20) + 1), backlog)
 }
 
 fn used(bench: &Bench) -> usize {
@@ -50,7 +57,7 @@ pub(super) fn encoded(packet: &Packet) -> BytesMut {
 }
 
 /// Returns a connected client whose stream buffers little.
-async fn narrow(bench: &Bench) -> Client {
+pub(super) async fn narrow(bench: &Bench) -> Client {
     let mut client = Client::new(bench.stream(1024), V5);
     client.send(Packet::Connect(Box::new(connect(V5)))).await;
     client.connack().await;

@@ -17,6 +17,7 @@ mod listener_limits;
 mod memory;
 mod on_denial;
 mod other_packets;
+mod overdraft;
 mod pace;
 mod packet_ids;
 mod publish;

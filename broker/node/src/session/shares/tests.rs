@@ -1,12 +1,13 @@
 //! Packet ids, windows and charges of the shares of a connection.
 
-use covey_mqtt::budget::{Backlog, Budget};
+use covey_mqtt::budget::{Backlog, Budget, Overdraft};
 
 use super::super::inflight::tests::item;
 use super::*;
 
 fn new_shares(receive_maximum: u16, filters: &[Box<str>], owner: OwnerEpoch) -> Shares {
-    let mut shares = Shares::new("c", receive_maximum, owner, Backlog::new(Budget::new(0)).records());
+    let mut shares =
+        Shares::new("c", receive_maximum, owner, Backlog::new(Overdraft::new(Budget::new(0)), "user").records());
     for share in filters {
         shares.join(share);
     }
@@ -44,7 +45,10 @@ fn a_client_that_acknowledges_nothing_has_a_bound() {
 
 #[test]
 fn the_text_of_a_share_is_charged_while_it_is_joined_or_has_unacknowledged_messages() {
-    let (backlog, share) = (Backlog::new(Budget::new(0)), Box::<str>::from(format!("$share/{}/a", "g".repeat(60_000))));
+    let (backlog, share) = (
+        Backlog::new(Overdraft::new(Budget::new(0)), "user"),
+        Box::<str>::from(format!("$share/{}/a", "g".repeat(60_000))),
+    );
     let mut shares = Shares::new("c", 10, OwnerEpoch::FIRST, backlog.records());
     shares.join(&share);
     let copies = || backlog.node().used().div_ceil(share.len());
@@ -79,7 +83,7 @@ fn the_end_of_a_share_is_not_decided_by_a_look_at_each_unacknowledged_message() 
 
 #[test]
 fn the_copies_of_a_client_id_are_charged_while_shares_that_were_left_stay_open() {
-    let (backlog, client) = (Backlog::new(Budget::new(0)), "c".repeat(1024));
+    let (backlog, client) = (Backlog::new(Overdraft::new(Budget::new(0)), "user"), "c".repeat(1024));
     let mut shares = Shares::new(&client, 10, OwnerEpoch::FIRST, backlog.records());
     let texts: Vec<_> = (0..100).map(|number| format!("$share/g/{number}")).collect();
     for share in &texts {

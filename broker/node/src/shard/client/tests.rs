@@ -1,5 +1,5 @@
 use covey_core::shard::End;
-use covey_mqtt::budget::Backlog;
+use covey_mqtt::budget::{Backlog, Overdraft};
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 
@@ -278,7 +278,11 @@ async fn qos_0_messages_that_have_held_a_link_up_for_a_second_are_dropped_until_
     client.reset(Some(NodeEpoch::FIRST));
     let ((to, _link), (leader, from)) = (mpsc::unbounded_channel(), futures::channel::mpsc::unbounded());
     let link = Mutex::new(Some(Link { to: LinkSender::Remote(to), from: from.boxed() }));
-    let sink = Arc::new(Crowded { link, backlog: Backlog::new(Budget::new(1 << 20)), counts: Mutex::default() });
+    let sink = Arc::new(Crowded {
+        link,
+        backlog: Backlog::new(Overdraft::new(Budget::new(1 << 20)), "user"),
+        counts: Mutex::default(),
+    });
     let _waiting = sink.backlog.admit_qos0(200_000);
     let mut running = std::pin::pin!(client.run(sink.clone(), sink.clone()));
     for (messages, counts) in [(100, (11, 89)), (5, (16, 89))] {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use covey_codec::QoS;
 use covey_codec::packet::PublishProperties;
 use covey_core::topic::SplitName;
-use covey_mqtt::budget::{Backlog, Budget};
+use covey_mqtt::budget::{Backlog, Budget, Overdraft};
 use covey_mqtt::session::{Delivery, Message};
 
 use super::*;
@@ -25,7 +25,7 @@ fn wanted(text: &str) -> Subscription {
 }
 
 fn subscribed(filters: &Filters, text: &str) -> (TransientSession, MqttStr, Request) {
-    subscribed_with(filters, text, &Backlog::new(Budget::new(0)))
+    subscribed_with(filters, text, &Backlog::new(Overdraft::new(Budget::new(0)), "user"))
 }
 
 fn subscribed_with(filters: &Filters, text: &str, backlog: &Backlog) -> (TransientSession, MqttStr, Request) {
@@ -199,7 +199,8 @@ async fn the_subscriptions_of_an_ended_session_are_removed_in_turns_and_stay_cha
 
 #[test]
 fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
-    let (filters, backlog, text) = (Filters::with_limit(u64::MAX), Backlog::new(Budget::new(0)), "x".repeat(60_000));
+    let (filters, backlog, text) =
+        (Filters::with_limit(u64::MAX), Backlog::new(Overdraft::new(Budget::new(0)), "user"), "x".repeat(60_000));
     let (mut session, _, first) = subscribed_with(&filters, &text, &backlog);
     for _ in 0..MAX_REQUESTS {
         let (wanted, filter) = (wanted(&text), text.parse().unwrap());
@@ -216,7 +217,7 @@ fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
 
 #[test]
 fn live_copies_are_charged_until_no_subscription_awaits_retained_messages() {
-    let (filters, backlog) = (Filters::with_limit(u64::MAX), Backlog::new(Budget::new(0)));
+    let (filters, backlog) = (Filters::with_limit(u64::MAX), Backlog::new(Overdraft::new(Budget::new(0)), "user"));
     let (mut session, _, request) = subscribed_with(&filters, "#", &backlog);
     (1..=100).for_each(|index| note(&mut session, &filters, &format!("{index}{}", "x".repeat(60_000)), index));
     assert!((10_000..20_000).contains(&backlog.node().used()), "{}", backlog.node().used());

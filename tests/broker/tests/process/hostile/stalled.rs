@@ -32,6 +32,8 @@ const NEWS: &str = "news";
 const NEWS_BYTES: usize = 15_000;
 /// The series of the connections that were closed for memory.
 const CLOSED: &str = r#"mqtt_broker_connections_closed_total{reason="memory_limit"}"#;
+/// The series of the bytes in the budget. The space leaves out that of its limit.
+const BUFFERED: &str = "mqtt_broker_buffered_bytes ";
 /// Longest wait for a broker.
 const LIMIT: Duration = Duration::from_mins(1);
 
@@ -234,5 +236,28 @@ async fn stalled_clients_are_evicted_while_a_larger_consumer_of_another_user_dra
     scene.work().await?;
     let closed = total(&scene.local, CLOSED).await.context("the broker has no metrics")?;
     assert!(closed <= (SUBSCRIBERS * 7 / 8).into(), "{closed} are closed");
+    scene.local.crash().await
+}
+
+/// The beginnings of the packets alone are more than twice the budget of 32 MiB.
+#[tokio::test]
+async fn large_messages_of_a_user_pass_while_the_unfinished_packets_of_another_exceed_the_budget() -> Result<()> {
+    allow_many_sockets()?;
+    let (mut scene, job) = (Scene::start(Command::new(binary()?), 256).await?, "x".repeat(200_000));
+    let mut streams = scene.subscribers(false, 4096).await?;
+    let beginning = publish("upload", QoS::AtMostOnce, 0, 250_000, false, V5)?.slice(..20_000);
+    // The broker may close the connection.
+    join_all(streams.iter_mut().map(|stream| stream.write_all(&beginning))).await;
+    let is_exceeded = async |local: &Local| total(local, BUFFERED).await.filter(|bytes| *bytes > 32 << 20);
+    wait::until("the budget is exceeded", LIMIT, async || is_exceeded(&scene.local).await).await?;
+
+    for _ in 0..5 {
+        ensure!(scene.worker.publish("jobs", &job).await? == ReasonCode::Success, "the worker is refused");
+        scene.worker.tell("jobs", &job).await?;
+        for _ in 0..2 {
+            scene.worker.message(LIMIT).await?.context("a job is missing")?;
+        }
+    }
+    is_exceeded(&scene.local).await.context("the jobs have waited for the end of the attack")?;
     scene.local.crash().await
 }

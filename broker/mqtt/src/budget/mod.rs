@@ -7,16 +7,22 @@
 //! ```
 //!
 //! A [`Budget`] counts and refuses nothing: its users look at it before they take more. So it may be exceeded by what they
-//! take at the same time.
+//! take at the same time. A connection that can borrow what it holds from the [`Overdraft`] keeps its own bounds in all three ranges.
+
+mod overdraft;
+#[cfg(test)]
+mod tests;
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+pub use self::overdraft::Overdraft;
+use self::overdraft::User;
 use crate::crowding;
 
 /// Bytes that a connection may hold in each direction, however much the node holds.
@@ -52,13 +58,13 @@ pub struct Charge {
     bytes: usize,
 }
 
-/// Bytes together with their charge.
-struct Charged {
+/// Bytes together with their charge or their loan.
+struct Charged<C> {
     bytes: Bytes,
-    _charge: Charge,
+    _charge: C,
 }
 
-impl AsRef<[u8]> for Charged {
+impl<C> AsRef<[u8]> for Charged<C> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -172,7 +178,10 @@ pub struct Backlog(Arc<Waiting>);
 
 #[derive(Debug)]
 struct Waiting {
-    node: Budget,
+    overdraft: Overdraft,
+    user: User,
+    /// Bytes that the connection has borrowed from the overdraft.
+    loan: AtomicU32,
     /// Of records, and of messages that must not be dropped.
     bytes: AtomicUsize,
     /// Of messages that may be dropped.
@@ -186,6 +195,12 @@ struct Waiting {
 impl Waiting {
     fn counter(&self, is_qos0: bool) -> &AtomicUsize {
         if is_qos0 { &self.qos0_bytes } else { &self.bytes }
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.overdraft.repay(self.user, &self.loan);
     }
 }
 
@@ -203,7 +218,7 @@ impl Room {
     /// Charges the node for further bytes of the message that are not shared with its other receivers.
     pub fn charge_copy(&mut self, bytes: usize) {
         if bytes > 0 {
-            self.backlog.0.node.add(bytes);
+            self.backlog.node().add(bytes);
             self.charged += bytes;
         }
     }
@@ -224,10 +239,10 @@ impl Records {
         let (waiting, bytes) = (&self.backlog.0, bytes.saturating_sub(FREE_RECORD_BYTES));
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes > before {
-            waiting.node.add(bytes - before);
+            waiting.overdraft.node().add(bytes - before);
             waiting.bytes.fetch_add(bytes - before, Relaxed);
         } else if bytes < before {
-            waiting.node.release(before - bytes);
+            waiting.overdraft.node().release(before - bytes);
             waiting.bytes.fetch_sub(before - bytes, Relaxed);
         }
     }
@@ -240,15 +255,37 @@ impl Drop for Records {
 }
 
 impl Backlog {
-    /// Returns the empty backlog of a connection on a node with this budget.
-    pub fn new(node: Budget) -> Self {
-        let (bytes, qos0_bytes, is_blocked, is_busy) = Default::default();
-        Self(Arc::new(Waiting { node, bytes, qos0_bytes, is_blocked, is_busy }))
+    /// Returns the empty backlog of a connection of this user.
+    pub fn new(overdraft: Overdraft, user: &str) -> Self {
+        let (user, (loan, bytes, qos0_bytes, is_blocked, is_busy)) = (overdraft.user(user), Default::default());
+        Self(Arc::new(Waiting { overdraft, user, loan, bytes, qos0_bytes, is_blocked, is_busy }))
     }
 
     /// Returns the budget of the node.
     pub fn node(&self) -> &Budget {
-        &self.0.node
+        self.0.overdraft.node()
+    }
+
+    /// Borrows `bytes` from the [`Overdraft`] in place of the former loan. Returns `false` if its user may not have that many.
+    pub(crate) fn renew_loan(&self, bytes: usize) -> bool {
+        self.0.overdraft.renew(self.0.user, &self.0.loan, bytes)
+    }
+
+    /// Raises the loan to the waiting bytes and `more`. Returns `false` if its user may not have that many.
+    pub(crate) fn borrow(&self, more: usize) -> bool {
+        self.0.overdraft.raise(self.0.user, &self.0.loan, self.bytes() + more)
+    }
+
+    /// Borrows `size` bytes for a payload that leaves the connection, until its last clone is dropped. Returns `None` if its user may not
+    /// have that many.
+    pub fn borrow_for(&self, payload: Bytes, size: usize) -> Option<Bytes> {
+        let loan = self.0.overdraft.lend(self.0.user, size)?;
+        Some(Bytes::from_owner(Charged { bytes: payload, _charge: loan }))
+    }
+
+    /// Ends the loan, if there is one.
+    pub(crate) fn repay(&self) {
+        self.0.overdraft.repay(self.0.user, &self.0.loan);
     }
 
     /// Returns empty records of the connection.
@@ -264,7 +301,7 @@ impl Backlog {
     /// Takes room for a message that must not be dropped; its queue has a bound of its own. Without room the connection has to
     /// be closed.
     pub fn admit(&self, bytes: usize) -> Option<Room> {
-        let fits = self.bytes() + bytes <= ALLOWANCE || !self.node().is_exhausted();
+        let fits = self.bytes() + bytes <= ALLOWANCE || !self.node().is_exhausted() || self.borrow(bytes);
         fits.then(|| self.take(bytes, false))
     }
 
@@ -280,7 +317,8 @@ impl Backlog {
         let waiting = self.0.qos0_bytes.load(Relaxed);
         let fits = self.bytes() + bytes <= ALLOWANCE
             || (waiting == 0 && !self.node().is_exhausted())
-            || (waiting + bytes <= MAX_QOS0_BYTES && !self.node().is_exceeded());
+            || (waiting + bytes <= MAX_QOS0_BYTES && !self.node().is_exceeded())
+            || ((waiting == 0 || waiting + bytes <= MAX_QOS0_BYTES) && self.borrow(bytes));
         fits.then(|| self.take(bytes, true))
     }
 
@@ -328,7 +366,7 @@ impl Backlog {
 
     fn take(&self, bytes: usize, is_qos0: bool) -> Room {
         let charged = bytes.min(UNSHARED_BYTES);
-        self.0.node.add(charged);
+        self.node().add(charged);
         if self.lags(self.0.counter(is_qos0).fetch_add(bytes, Relaxed)) {
             crowding::report_lag();
         }
@@ -338,82 +376,7 @@ impl Backlog {
 
 impl Drop for Room {
     fn drop(&mut self) {
-        let waiting = &self.backlog.0;
-        waiting.node.release(self.charged);
-        waiting.counter(self.is_qos0).fetch_sub(self.bytes, Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    const LIMIT: usize = 8 << 20;
-
-    #[test]
-    fn a_message_for_many_connections_is_charged_once_until_the_last_one_has_sent_it() {
-        let node = Budget::new(LIMIT);
-        let mut payload = Bytes::from(vec![0; 200_000]);
-        node.share(&mut payload, 200_000);
-        let wait = |_| (Backlog::new(node.clone()).admit(200_000).unwrap(), payload.clone());
-        let mut waiting: Vec<_> = (0..1000).map(wait).collect();
-        drop(payload);
-        assert_eq!(node.used(), 200_000 + 999 * UNSHARED_BYTES);
-        waiting.truncate(1);
-        assert_eq!(node.used(), 200_000);
-        drop(waiting);
-        assert_eq!(node.used(), 0);
-    }
-
-    #[test]
-    fn the_more_the_node_holds_the_less_may_wait_for_a_connection() {
-        let node = Budget::new(LIMIT);
-        let count = |admit: fn(&Backlog, usize) -> Option<Room>, bytes| {
-            let backlog = Backlog::new(node.clone());
-            (0..1000).map_while(|_| admit(&backlog, bytes)).collect::<Vec<_>>().len()
-        };
-        let counts =
-            || [4 << 10, 2 << 20].map(|bytes| (count(Backlog::admit_qos0, bytes), count(Backlog::admit, bytes)));
-        assert_eq!(counts(), [(256, 1000), (1, 1000)]);
-        let mut others = node.charge(LIMIT + 1);
-        assert_eq!(counts(), [(4, 1000), (1, 1000)]);
-        others.set(2 * LIMIT + 1);
-        assert_eq!(counts(), [(4, 4), (0, 0)]);
-    }
-
-    #[test]
-    fn waiters_go_on_when_the_budget_is_no_longer_exceeded() {
-        let budget = Budget::new(10);
-        let (first, mut second) = (budget.charge(10), budget.charge(5));
-        let mut relieved = Box::pin(budget.relieved());
-        second.set(1);
-        assert!(relieved.as_mut().now_or_never().is_none());
-        drop(first);
-        assert!(relieved.now_or_never().is_some());
-    }
-
-    #[test]
-    fn waiters_go_on_when_the_limit_is_raised() {
-        let budget = Budget::new(10);
-        let _charge = budget.charge(5);
-        budget.set_limit(4);
-        let mut relieved = Box::pin(budget.relieved());
-        assert!(relieved.as_mut().now_or_never().is_none());
-        budget.set_limit(10);
-        assert!(relieved.now_or_never().is_some());
-    }
-
-    #[test]
-    fn a_burst_has_an_eighth_of_the_budget_and_all_together_have_half() {
-        let node = Budget::new(4000);
-        let [first, second] = [(); 2].map(|()| Backlog::new(node.clone()));
-        let _eighth = first.admit(500);
-        assert!(first.has_room_for_burst());
-        let _more = first.admit(1);
-        assert!(!first.has_room_for_burst() && second.has_room_for_burst());
-        let _others = node.charge(1500);
-        assert!(!second.has_room_for_burst());
+        self.backlog.node().release(self.charged);
+        self.backlog.0.counter(self.is_qos0).fetch_sub(self.bytes, Relaxed);
     }
 }
