@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use covey_contract::access::SharedUser;
 use covey_core::access::Rules;
+use covey_core::capacity::Shrink as _;
 use tokio::time::Instant;
 
 use crate::access::hash::Hash;
@@ -147,6 +148,7 @@ impl Cache {
             }
         }
         self.bytes -= freed;
+        self.entries.shrink_if_sparse();
     }
 }
 
@@ -218,6 +220,7 @@ mod tests {
             assert!((1..1000).contains(&(before - cache.entries.len())));
         }
         assert_eq!(cache.bytes, 0);
+        assert!(cache.entries.capacity() <= 256, "{} places are kept", cache.entries.capacity());
     }
 
     #[tokio::test]
