@@ -8,6 +8,7 @@
 pub mod access;
 mod adapters;
 pub mod admin;
+mod allocator;
 mod client_port;
 pub mod http;
 mod inspect;

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::adapters::AccessGuard;
+use crate::allocator;
 use crate::metrics::{Metrics, SocketMemory, anonymous_bytes, gauge_value};
 
 /// Five eighths of the limit. The rest is for queues, buffers, checkpoints and the code. The connections may keep an eighth, so that
@@ -40,6 +41,8 @@ const SOCKET_BYTES: u64 = 256 << 10;
 const EXCESS_FACTOR: u64 = 3;
 /// Time for which an eviction that has found no client is not repeated, unless the connections grow by a 64th of the limit.
 const FUTILE_PAUSE: Duration = Duration::from_millis(200);
+/// Shortest time between two purges of the allocator. Each page that it returns costs a fault when it is used again.
+const PURGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The parts of a broker that follow its memory.
 pub(crate) struct Watermark {
@@ -131,9 +134,20 @@ struct History {
     /// Time and [held](Memory::held) bytes of the last eviction, if it found no client. That happens because those bytes include the
     /// sockets of peers.
     futile: Option<(Instant, u64)>,
+    /// Time of the last purge of the allocator.
+    purged: Option<Instant>,
 }
 
 impl History {
+    /// Takes in a look, and returns whether the allocator is to be purged now. Free pages must not cause pressure or an eviction.
+    fn purges(&mut self, memory: Memory) -> bool {
+        let is_due = memory.room(WATERMARK) == 0 && self.purged.is_none_or(|at| at.elapsed() >= PURGE_PAUSE);
+        if is_due {
+            self.purged = Some(Instant::now());
+        }
+        is_due
+    }
+
     /// Takes in a look, and returns whether new clients are refused.
     fn refuses_clients(&mut self, memory: Memory) -> bool {
         let most = self.most_clients.unwrap_or(u64::MAX).min(memory.clients + SPARE_CLIENTS);
@@ -160,7 +174,11 @@ impl Watermark {
     fn watch_until(&self, stopped: &Receiver<Infallible>) {
         let (sockets, mut was_high, mut history) = (SocketMemory::find(), false, History::default());
         loop {
-            let memory = self.read(sockets.as_ref());
+            let mut memory = self.read(sockets.as_ref());
+            if history.purges(memory) {
+                allocator::purge();
+                memory = self.read(sockets.as_ref());
+            }
             let watermark = memory.bytes(WATERMARK.from);
             self.metrics.node.memory_watermark_bytes.set(gauge_value(watermark));
             self.metrics.node.memory_anonymous_bytes.set(gauge_value(memory.anonymous));
@@ -301,6 +319,15 @@ mod tests {
     fn the_room_before_an_eviction_ends_at_the_nearer_level() {
         let room = |anonymous| memory([anonymous, 0, 0, 6]).room_before_eviction() >> 20;
         assert_eq!([400, 700, 850, 950].map(room), [240, 122, 46, 10]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_allocator_is_purged_only_above_the_watermark_and_with_pauses() {
+        let mut history = History::default();
+        let mut purges = |anonymous| history.purges(memory([anonymous, 0, 100, 0]));
+        assert_eq!([539, 541, 900].map(&mut purges), [false, true, false]);
+        tokio::time::advance(PURGE_PAUSE).await;
+        assert_eq!([539, 541].map(purges), [false, true]);
     }
 
     #[test]

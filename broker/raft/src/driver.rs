@@ -302,8 +302,10 @@ impl RaftStateMachine<Types> for Driver {
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: View) -> Result<(), io::Error> {
-        let shared = Arc::clone(&self.shared);
-        blocking(move || shared.install(snapshot)).await
+        let (shared, began) = (self.machine(), Instant::now());
+        blocking(move || shared.install(snapshot)).await?;
+        tracing::info!(group = %self.shared.group, took = ?began.elapsed(), "installed a snapshot from the leader");
+        Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {

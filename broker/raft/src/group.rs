@@ -59,6 +59,8 @@ pub(super) struct Group {
     pub(super) transfer: watch::Sender<Option<Transfer>>,
     /// Held during a transfer. Two successors would campaign against each other.
     pub(super) transferring: tokio::sync::Mutex<()>,
+    /// Shared by the groups of the node, and locked by the one that installs a snapshot.
+    pub(super) installing: Arc<tokio::sync::Mutex<()>>,
     /// When a snapshot last did not fit into the volume.
     pub(super) lacked_room: Mutex<Option<Instant>>,
     /// When the log last said that a snapshot has failed for another reason.
@@ -93,6 +95,8 @@ pub(super) struct GroupParts {
     pub(super) rate: Arc<Rate>,
     /// See [`Tuning::snapshot_timeout`](crate::Tuning::snapshot_timeout).
     pub(super) snapshot_timeout: Duration,
+    /// See [`Group::installing`].
+    pub(super) installing: Arc<tokio::sync::Mutex<()>>,
     /// Tasks of the runtime.
     pub(super) tracker: TaskTracker,
     /// Watches them.
@@ -228,6 +232,7 @@ impl Group {
             ballot,
             transfer,
             transferring: tokio::sync::Mutex::default(),
+            installing: Arc::clone(&parts.installing),
             lacked_room: Mutex::default(),
             warned_of_snapshot: Mutex::default(),
             heard: Arc::new(Heard::new(election_max)),

@@ -164,6 +164,7 @@ impl RaftGroups {
                 config: group::config(&timing)?,
                 rate: Arc::new(Rate::new(tuning.snapshot_rate)),
                 snapshot_timeout: tuning.snapshot_timeout,
+                installing: Arc::default(),
                 tracker: tracker.clone(),
                 supervisor: supervisor.clone(),
             };

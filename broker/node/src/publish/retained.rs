@@ -27,7 +27,7 @@ use super::retained_limit::Limits;
 use super::retained_queue::{Job, RetainedQueue};
 use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
-use crate::state::RetainedReplica;
+use crate::state::{Loading, RetainedReplica};
 use crate::window;
 
 /// Timeout of a proposal, plus the time for its bytes: the leader may have lost its majority, so the next one is asked. Repetitions are
@@ -272,8 +272,8 @@ impl RetainedMessages {
             if rate.as_ref().is_some_and(UserRate::is_overdrawn) {
                 continue;
             }
-            let now = self.replica.time();
-            let slice = self.replica.state.read().slice(&reading.filter, reading.after.as_ref(), as_of, now);
+            let slice =
+                self.replica.read().await.slice(&reading.filter, reading.after.as_ref(), as_of, self.replica.time());
             if let Some(rate) = &rate {
                 // It has taken one token already.
                 rate.charge(cost(&slice.0, slice.1.is_none()).saturating_sub(1));
@@ -298,14 +298,24 @@ impl RetainedMessages {
 
     /// Returns a message that was read before as it is now, with the expiry that is left; `None` if it has expired, or if a
     /// newer one has taken its place, which reaches subscribers as a live message.
-    pub(crate) fn refresh(&self, found: &Publication) -> Option<Publication> {
-        let message = self.replica.state.read().get(&found.topic, found.retained_index?, self.replica.time())?;
-        Some(as_publication(&found.topic, message))
+    ///
+    /// # Errors
+    /// Fails until the replica is [`loaded`](Self::loaded).
+    pub(crate) fn refresh(&self, found: &Publication) -> Result<Option<Publication>, Loading> {
+        let state = self.replica.try_read()?;
+        let message = found.retained_index.and_then(|index| state.get(&found.topic, index, self.replica.time()));
+        Ok(message.map(|message| as_publication(&found.topic, message)))
     }
 
-    /// Returns whether a later write has replaced or deleted the message of a live copy. This node must have applied `index`.
+    /// Waits while the replica loads a snapshot.
+    pub(crate) async fn loaded(&self) {
+        drop(self.replica.read().await);
+    }
+
+    /// Returns whether a later write has replaced or deleted the message of a live copy at QoS 0. This node must have applied `index`.
+    /// During a load it returns `true`, since such a copy may be lost but must not follow a newer message.
     pub(crate) fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool {
-        let stored = self.replica.state.read().index_of(topic);
+        let Ok(stored) = self.replica.try_read().map(|state| state.index_of(topic)) else { return true };
         stored.map_or_else(|| is_empty(body) != Some(true), |stored| stored > index)
     }
 
@@ -324,8 +334,8 @@ impl RetainedMessages {
 
     /// Returns the number of retained messages and the bytes that they are charged.
     pub(crate) fn size(&self) -> (usize, u64) {
-        let state = self.replica.state.read();
-        (state.len(), state.bytes())
+        let summary = self.replica.summary();
+        (summary.messages, summary.bytes)
     }
 
     /// Commits the queued writes in batches, and removes expired messages while this node leads the group; one task per node.
@@ -348,8 +358,10 @@ impl RetainedMessages {
                 }
             }
             std::iter::from_fn(|| jobs.try_recv().ok()).for_each(|job| waiting.push(job));
-            let limits = Limits::now(&self.replica);
-            let batches = limits.split(waiting.take_batch(), &self.replica.state.read());
+            let (limits, batches) = {
+                let (state, limits) = (self.replica.read().await, Limits::now(&self.replica));
+                (limits, limits.split(waiting.take_batch(), &state))
+            };
             for batch in batches {
                 self.commit(self.number(batch), limits, &shutdown).await;
             }
@@ -371,8 +383,8 @@ impl RetainedMessages {
     /// writes, which do the same.
     async fn commit_time(&self, jobs: &mpsc::UnboundedReceiver<Job>) {
         while self.raft.leadership(GroupId::RETAINED).borrow().ours && jobs.is_empty() && self.is_time_due() {
-            let proposed =
-                self.raft.propose_at_leader(GroupId::RETAINED, self.entry(Vec::new(), Limits::now(&self.replica)));
+            let entry = self.entry(Vec::new(), Limits::now(&self.replica)).await;
+            let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry);
             let committed = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await;
             if !matches!(committed, Ok(Ok(_))) {
                 return;
@@ -382,20 +394,20 @@ impl RetainedMessages {
 
     /// Returns whether messages have expired, or a restart would set the time back by much.
     fn is_time_due(&self) -> bool {
-        let (time, state) = (self.replica.time(), self.replica.state.read());
-        state.has_expired(time) || time >= state.time() + TIME_STEP
+        let time = self.replica.time();
+        self.replica.try_read().is_ok_and(|state| state.has_expired(time) || time >= state.time() + TIME_STEP)
     }
 
     /// Returns whether all members read exactly-once keys. A stored key proves it before their reports do, which matters after a
     /// restart: pending wills are published at once.
     fn may_write_keys(&self) -> bool {
-        self.format_level.is_at_least(FormatLevel::RETAINED_KEYS) || self.replica.state.read().has_keys()
+        self.format_level.is_at_least(FormatLevel::RETAINED_KEYS) || self.replica.summary().has_keys
     }
 
     /// Encodes an entry with the present group time and the limit of this node.
-    fn entry(&self, writes: Vec<Write>, limits: Limits) -> Bytes {
+    async fn entry(&self, writes: Vec<Write>, limits: Limits) -> Bytes {
+        let limit = Some(limits.for_entry(&writes, &*self.replica.read().await));
         let time = self.replica.time_for_entry();
-        let limit = Some(limits.for_entry(&writes, &self.replica.state.read()));
         let bounds_expiry = self.format_level.is_at_least(FormatLevel::BOUNDED_EXPIRY);
         Entry { time, limit, recovered: false, bounds_expiry, writes }.encode()
     }
@@ -405,7 +417,7 @@ impl RetainedMessages {
         let Some(epoch) = batch.first().map(|job| job.write.epoch) else { return };
         while !shutdown.is_cancelled() && self.numbers.lock().0 == Some(epoch) {
             let writes: Vec<Write> = batch.iter().map(|job| job.write.clone()).collect();
-            let entry = self.entry(writes, limits);
+            let entry = self.entry(writes, limits).await;
             let limit = PROPOSE_TIMEOUT + covey_raft::transfer_time(entry.len());
             let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry);
             if let Ok(Ok(response)) = tokio::time::timeout(limit, proposed).await {

@@ -214,13 +214,15 @@ impl NodeSession {
     /// subscription is gone.
     async fn send_one_retained(&self, found: &Publication, request: &Request) -> bool {
         loop {
+            self.context.retained.loaded().await;
             let taken = self.local.taken.notified();
             // Locked until it is sent: a newer live copy is either recorded before, or sent behind it.
             if let SessionState::Transient(session) = &mut *self.local.state.lock() {
                 match session.admit_retained(request, found) {
                     Admission::Send => {
-                        let (message, payloads) =
-                            (self.context.retained.refresh(found), &self.context.registry.payloads);
+                        // Another load has begun since the wait above.
+                        let Ok(message) = self.context.retained.refresh(found) else { continue };
+                        let payloads = &self.context.registry.payloads;
                         let delivery =
                             message.and_then(|message| retained_delivery(&message, &request.wanted, payloads));
                         if let Some(delivery) = delivery {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use covey_contract::log_limited;
 use covey_contract::proto;
 use covey_types::GroupId;
-use futures::future::ready;
+use futures::future::{OptionFuture, ready};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::errors::Fatal;
@@ -176,7 +176,23 @@ where
     if meta_of(&snapshot) != meta {
         return Err(Status::invalid_argument("the head of the snapshot differs from the request"));
     }
-    reply(&group.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(|error| stopped(&error))?)
+    install(group, vote, Snapshot { meta, snapshot }).await
+}
+
+/// Installs a snapshot when no other group does, because a group may hold two states meanwhile (docs/adr/0085-snapshot-memory.md). Meta
+/// waits for none, since leases depend on it.
+///
+/// The wait is here and not in the state machine: once the engine has the snapshot, it answers no vote until that is installed.
+async fn install(group: &Group, vote: Vote, snapshot: Snapshot) -> Result<proto::RaftReply, Status> {
+    let turn =
+        OptionFuture::from((group.id != GroupId::META).then(|| Arc::clone(&group.installing).lock_owned())).await;
+    let raft = group.raft.clone();
+    // The engine goes on if the leader ends its call, so the turn must outlast the call.
+    let installed = tokio::spawn(async move {
+        let _turn = turn;
+        raft.install_full_snapshot(vote, snapshot).await
+    });
+    reply(&installed.await.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| stopped(&error))?)
 }
 
 /// Does a step of receiving a snapshot, on the blocking pool.

@@ -146,8 +146,8 @@ pub(crate) struct TestCluster {
     pub(crate) timing: Timing,
     pub(crate) groups: Vec<GroupId>,
     pub(crate) fatal: Arc<Mutex<Vec<String>>>,
-    /// Called when [`OTHER`], which starts last, is loaded.
-    pub(crate) on_last_load: Option<Hook>,
+    /// Called when a group is loaded. [`OTHER`] starts last.
+    pub(crate) on_load: BTreeMap<GroupId, Hook>,
     dirs: TempDir,
 }
 
@@ -182,7 +182,7 @@ impl TestCluster {
             timing: timing(),
             groups: vec![GROUP, OTHER],
             fatal,
-            on_last_load: None,
+            on_load: BTreeMap::new(),
             dirs,
         }
     }
@@ -236,7 +236,7 @@ impl TestCluster {
         let contents: BTreeMap<GroupId, Arc<Mutex<Contents>>> =
             self.groups.iter().map(|group| (*group, Arc::default())).collect();
         let machines = contents.iter().map(|(group, contents)| {
-            let (pause, on_load) = (Arc::clone(&applies), self.on_last_load.clone().filter(|_| *group == OTHER));
+            let (pause, on_load) = (Arc::clone(&applies), self.on_load.get(group).cloned());
             let (contents, serves_reads) = (Arc::clone(contents), *group != UNREAD);
             let machine = ListMachine { seen: BTreeSet::new(), contents, pause, on_load, serves_reads };
             (*group, Box::new(machine) as Box<dyn StateMachine>)

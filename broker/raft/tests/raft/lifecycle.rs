@@ -208,13 +208,16 @@ async fn a_node_that_still_loads_a_group_asks_for_no_vote() {
     cluster.converged(GROUP).await;
     cluster.stop_all().await;
     let (net, load) = (Arc::clone(&cluster.net), cluster.timing.election_max * 4);
-    cluster.on_last_load = Some(Arc::new(move || {
-        let before = net.asked.load(Ordering::Relaxed);
-        std::thread::sleep(load);
-        assert_eq!(net.asked.load(Ordering::Relaxed), before);
-    }));
+    cluster.on_load.insert(
+        OTHER,
+        Arc::new(move || {
+            let before = net.asked.load(Ordering::Relaxed);
+            std::thread::sleep(load);
+            assert_eq!(net.asked.load(Ordering::Relaxed), before);
+        }),
+    );
     cluster.start(1, 0).await;
-    cluster.on_last_load = None;
+    cluster.on_load.clear();
     cluster.start(2, 1).await;
     cluster.write(GROUP, command(1, 2, 10)).await;
 }

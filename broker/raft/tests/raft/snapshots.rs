@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::harness::{GROUP, OTHER, PATIENCE, TestCluster, command, eventually, members, quiet};
+use crate::harness::{GROUP, Hook, OTHER, PATIENCE, TestCluster, command, eventually, members, quiet};
 use covey_contract::config::Storage;
 use covey_raft::Tuning;
+use covey_types::{GroupId, ShardId};
 
 /// A checkpoint after about 100 commands.
 fn tiny() -> Tuning {
@@ -331,11 +332,14 @@ async fn a_replica_catches_up_although_the_log_moves_on_while_it_loads_its_snaps
     eventually("the log was not purged", || [1, 2].iter().all(|id| cluster.cluster(*id).status(OTHER).purged > 5))
         .await;
     let (net, sent) = (Arc::clone(&cluster.net), cluster.net.snapshots_sent.load(Ordering::Relaxed));
-    cluster.on_last_load = Some(Arc::new(move || {
-        if net.snapshots_sent.load(Ordering::Relaxed) > sent {
-            std::thread::sleep(load);
-        }
-    }));
+    cluster.on_load.insert(
+        OTHER,
+        Arc::new(move || {
+            if net.snapshots_sent.load(Ordering::Relaxed) > sent {
+                std::thread::sleep(load);
+            }
+        }),
+    );
     cluster.start(3, 2).await;
     let (mut ticks, deadline) = (interval(Duration::from_millis(100)), Instant::now() + PATIENCE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -343,6 +347,41 @@ async fn a_replica_catches_up_although_the_log_moves_on_while_it_loads_its_snaps
         assert!(Instant::now() < deadline, "the replica is still behind");
         ticks.tick().await;
     }
+    cluster.stop_all().await;
+}
+
+/// Each load lasts long enough for the other snapshot to arrive meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_node_installs_the_snapshots_of_its_shards_one_at_a_time() {
+    let shards = [OTHER, GroupId::shard(ShardId::new(2))];
+    let mut cluster = TestCluster::new(Tuning { max_log_behind: 128 << 10, ..tiny() });
+    (cluster.segment_bytes, cluster.groups) = (32 << 10, shards.to_vec());
+    cluster.form().await;
+    cluster.stop(3).await;
+    for group in shards {
+        for number in 0..10 {
+            cluster.write(group, command(1, number, 64 << 10)).await;
+        }
+        eventually("the log was not purged", || [1, 2].iter().all(|id| cluster.cluster(*id).status(group).purged > 5))
+            .await;
+    }
+    let (loading, overlaps) = (Arc::new(AtomicUsize::new(0)), Arc::new(parking_lot::Mutex::new(Vec::new())));
+    let (net, sent) = (Arc::clone(&cluster.net), cluster.net.snapshots_sent.load(Ordering::Relaxed));
+    let noted = Arc::clone(&overlaps);
+    let load: Hook = Arc::new(move || {
+        if net.snapshots_sent.load(Ordering::Relaxed) > sent {
+            noted.lock().push(loading.fetch_add(1, Ordering::Relaxed));
+            std::thread::sleep(Duration::from_secs(2));
+            loading.fetch_sub(1, Ordering::Relaxed);
+        }
+    });
+    cluster.on_load = shards.map(|group| (group, Arc::clone(&load))).into();
+    cluster.start(3, 2).await;
+    for group in shards {
+        assert_eq!(cluster.converged(group).await.len(), 10);
+    }
+    let overlaps = overlaps.lock().clone();
+    assert!(overlaps.len() >= 2 && overlaps.iter().all(|others| *others == 0), "{overlaps:?}");
     cluster.stop_all().await;
 }
 

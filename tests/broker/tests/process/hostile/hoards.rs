@@ -2,7 +2,7 @@
 //!
 //! Most of it survives a restart. So a broker that runs out of memory here would do so at each start.
 
-use std::iter::once;
+use std::iter::{once, zip};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -35,6 +35,9 @@ const REFUSALS: usize = 8;
 const QUEUES: usize = 500;
 /// Messages of one request.
 const MESSAGES: u16 = 60;
+/// Number and bytes of the messages of [`retain_large`]. They are 236 MiB, and take 281 MiB of memory.
+const LARGE_MESSAGES: usize = 1500;
+const LARGE_BYTES: usize = 165_000;
 /// Seconds for which sessions and wills are kept.
 const DAY: u32 = 86_400;
 /// Time in which the allocator returns free pages. An attacker who waits for it finds room below the watermark again.
@@ -212,6 +215,10 @@ async fn clients_that_reach_all_limits_do_not_exhaust_the_memory() -> Result<()>
         }
     }
     assert_eq!(is_near_watermark(&local).await, Some(true), "the attack has not reached the watermark");
+    if local.addresses().len() == 3 {
+        outrun_a_broker(&local, 1).await?;
+        check_peaks(&local, limit, "after the snapshots")?;
+    }
     work(&local).await?;
 
     local.crash().await?;
@@ -225,5 +232,65 @@ async fn clients_that_reach_all_limits_do_not_exhaust_the_memory() -> Result<()>
     let takes_will = async || Hoard::Wills.take(&target, next.fetch_add(1, Relaxed)).await.ok().filter(|(_, is)| *is);
     wait::until("the limit of wills is whole again", LIMIT, takes_will).await?;
     check_peaks(&local, limit, "after a restart and the release")?;
+    local.crash().await
+}
+
+/// Retains [`LARGE_MESSAGES`] that repeat a character, on this many topics. Returns whether all are taken.
+async fn retain_large(local: &Local, topics: usize, character: &str) -> Result<bool> {
+    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::nobody("publisher")).await?;
+    let (payload, mut is_taken) = (character.repeat(LARGE_BYTES), true);
+    for number in 0..LARGE_MESSAGES {
+        is_taken &= !publisher.retain(&(number % topics).to_string(), &payload).await?.is_error();
+    }
+    Ok(is_taken)
+}
+
+/// Pauses the last of three brokers until it needs snapshots, and waits until it has caught up. Meanwhile clients connect, and retain
+/// messages of `c` on this many topics.
+#[expect(clippy::print_stdout, reason = "the figures are for docs/testing.md")]
+async fn outrun_a_broker(local: &Local, topics: usize) -> Result<()> {
+    let (pid, paused) = (local.pid(2)?, local.pause(2)?);
+    // Each shard gets an entry.
+    for number in 0..64 {
+        Client::anywhere(&[local.address(0)], &Options::nobody(&format!("visitor-{number}")), LIMIT).await?;
+    }
+    // Beyond the 256 MiB of log that a leader keeps for an absent replica. A refused message is in the log too.
+    for character in ["b", "c"] {
+        retain_large(local, topics, character).await?;
+    }
+    let applied = async |broker| series::<u64>(local, broker, "mqtt_broker_raft_applied_index").await;
+    let goals = applied(0).await;
+    drop(paused);
+    let has_caught_up = async || {
+        let indexes = applied(2).await;
+        (indexes.len() == goals.len() && zip(&indexes, &goals).all(|(index, goal)| index >= goal)).then_some(())
+    };
+    wait::until("the broker has caught up", LIMIT, has_caught_up).await?;
+    ensure!(local.pid(2)? == pid, "the broker was restarted");
+    let log = std::fs::read_to_string(local.config(2).with_file_name("log"))?;
+    let installed: Vec<_> = log.lines().filter(|line| line.contains("installed a snapshot")).collect();
+    println!("{} snapshots are installed", installed.len());
+    ensure!(installed.iter().any(|line| line.contains("retained")), "the retained group has needed no snapshot");
+    Ok(())
+}
+
+/// Retained messages take more than half of the memory, and all of them are replaced while the broker is paused.
+#[tokio::test]
+async fn a_broker_that_installs_a_snapshot_stays_within_its_memory() -> Result<()> {
+    const LIMIT_MIB: u64 = 512;
+    let folder = folder().await?;
+    let file = folder.path().join("cluster.yaml");
+    std::fs::write(&file, manifest(3, LIMIT_MIB))?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    ensure!(retain_large(&local, LARGE_MESSAGES, "a").await?, "messages are refused");
+    outrun_a_broker(&local, LARGE_MESSAGES).await?;
+
+    let (mut reader, _) = Client::anywhere(&[local.address(2)], &Options::nobody("reader"), LIMIT).await?;
+    for topic in [0, LARGE_MESSAGES - 1] {
+        reader.subscribe(&topic.to_string()).await?;
+        let (_, payload) = reader.message(LIMIT).await?.context("a retained message is missing")?;
+        ensure!(payload.starts_with('c'), "message {topic} is outdated");
+    }
+    check_peaks(&local, LIMIT_MIB, "after the snapshots")?;
     local.crash().await
 }

@@ -1,22 +1,23 @@
 //! Adapters: the state machines of `covey-core` for the Raft groups, shared with the node, which reads
 //! them.
 
+mod retained;
+
 use std::collections::BTreeMap;
 use std::ops::DerefMut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use covey_core::shard::{Effect, Entry, Outcome};
-use covey_core::{Unreadable, meta, retained, shard};
+use covey_core::{Unreadable, meta, shard};
 use covey_raft::{RaftGroups, Rows, StateMachine, StoreError};
 use covey_types::{GroupId, NodeId, Ordinal};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 
+pub(super) use self::retained::{Loading, RetainedMachine, RetainedReplica};
 use super::channel::tell;
-use super::clock;
 use super::membership::{FormatLevel, Roster};
 use super::pressure::{Baseline, MemoryPressure};
 
@@ -263,91 +264,6 @@ impl StateMachine for MetaMachine {
     }
 }
 
-/// Milliseconds by which an entry may lag behind the clock of a node without setting it back. Each commit that takes longer
-/// delays all expiries by its duration.
-const COMMIT_TIME: u64 = 1000;
-/// Most milliseconds by which an entry advances the time of the retained group. A leader commits the time more often.
-const MAX_ADVANCE: u64 = 45_000;
-
-/// Returns group time now from that of a moment (milliseconds) and the boot-time clock then; `None` while it stands still.
-fn estimate((time, since): (u64, Option<Duration>)) -> u64 {
-    let passed = since.map(|since| clock::now().saturating_sub(since)).unwrap_or_default();
-    time + u64::try_from(passed.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// State of the retained group.
-#[derive(Debug)]
-pub(super) struct RetainedReplica {
-    /// The state machine.
-    pub state: RwLock<retained::RetainedState>,
-    /// Most bytes of retained messages by the configuration of this node, for the entries that it proposes.
-    pub limit: u64,
-    pub baseline: Baseline,
-    /// Group time (milliseconds), and the boot-time clock since which it runs; `None` while it stands still.
-    clock: Mutex<(u64, Option<Duration>)>,
-}
-
-impl RetainedReplica {
-    pub(super) fn new(limit: u64, pressure: &MemoryPressure) -> Arc<Self> {
-        let (baseline, clock) = (Baseline::new(pressure), Mutex::new((0, None)));
-        Arc::new(Self { state: RwLock::new(retained::RetainedState::new(limit)), limit, baseline, clock })
-    }
-
-    /// Returns group time now, in milliseconds: that of the last applied entry plus the time since then.
-    pub(super) fn time(&self) -> u64 {
-        estimate(*self.clock.lock())
-    }
-
-    /// Returns the time for an entry of this node. Its clock may be far ahead, if it has missed entries that set the others back.
-    pub(super) fn time_for_entry(&self) -> u64 {
-        self.time().min(self.state.read().time() + MAX_ADVANCE)
-    }
-
-    /// Sets the clock to the time of an entry that was just applied, also back: a node that has restarted is behind, and its
-    /// messages must not expire early. So expiry may be late by the time that passed without entries.
-    ///
-    /// An entry that another node has under way meanwhile still has the later time. To keep that difference small, the clock runs
-    /// only while a message can expire, and the leader then commits the time regularly.
-    fn follow(&self, time: u64, can_expire: bool) {
-        let mut clock = self.clock.lock();
-        let expected = estimate(*clock);
-        // Within the time that a commit takes the clock runs on, or it would stand still under load.
-        let runs_on = can_expire && clock.1.is_some() && time <= expected && expected <= time + COMMIT_TIME;
-        if !runs_on {
-            *clock = (time, can_expire.then(clock::now));
-        }
-    }
-}
-
-/// Applies entries to [`RetainedReplica`].
-#[derive(Debug)]
-pub(super) struct RetainedMachine(pub Arc<RetainedReplica>);
-
-impl StateMachine for RetainedMachine {
-    fn apply(&mut self, index: u64, command: &Bytes, rows: &mut Rows) -> Result<Bytes, StoreError> {
-        let entry = retained::Entry::decode(command).map_err(unreadable)?;
-        let mut state = self.0.state.write();
-        let outcomes = state.apply(index, entry, &mut RowsAdapter(rows));
-        self.0.follow(state.time(), state.can_expire());
-        self.0.baseline.follow(state.bytes(), false);
-        Ok(covey_core::encode(&outcomes).into())
-    }
-
-    fn on_readable(&mut self) {}
-
-    fn row_bytes(&self) -> Option<u64> {
-        Some(self.0.state.read().bytes())
-    }
-
-    fn load(&mut self, _applied: u64, rows: Stored<'_>) -> Result<(), StoreError> {
-        let state = restore(rows, |rows| retained::RetainedState::restore(self.0.limit, rows))?;
-        self.0.follow(state.time(), state.can_expire());
-        self.0.baseline.follow(state.bytes(), false);
-        replace(self.0.state.write(), state);
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -379,63 +295,6 @@ mod tests {
         ];
         for error in errors {
             assert!(error.to_string().contains("start the later version again"), "{error}");
-        }
-    }
-
-    /// A node that was away proposes with the time of the last entry that it knows.
-    #[test]
-    fn group_time_follows_the_entries_and_runs_on_between_them() {
-        let replica = RetainedReplica::new(0, &MemoryPressure::default());
-        replica.follow(5000, true);
-        assert!((5000..6000).contains(&replica.time()));
-        replica.follow(4950, true);
-        assert!(replica.time() >= 5000, "the entry was under way");
-        replica.follow(1000, true);
-        assert!((1000..2000).contains(&replica.time()));
-    }
-
-    #[test]
-    fn slow_commits_do_not_set_group_time_back() {
-        let replica = RetainedReplica::new(0, &MemoryPressure::default());
-        replica.follow(5000, true);
-        for _ in 0..10 {
-            replica.follow(replica.time() - 400, true);
-        }
-        assert!(replica.time() >= 5000, "{}", replica.time());
-    }
-
-    #[test]
-    fn a_node_whose_clock_is_an_hour_ahead_does_not_let_messages_expire_an_hour_early() {
-        let replica = RetainedReplica::new(0, &MemoryPressure::default());
-        replica.follow(3_600_000, true);
-        assert_eq!(replica.time_for_entry(), MAX_ADVANCE);
-    }
-
-    #[test]
-    fn group_time_runs_only_while_a_message_can_expire() {
-        let replica = RetainedReplica::new(1 << 20, &MemoryPressure::default());
-        let (node, epoch, topic) = (NodeId::new(1), covey_types::NodeEpoch::new(1), "a");
-        for (number, expiry) in [(1, None), (2, Some(3600)), (3, None)] {
-            let (qos, body) = (covey_codec::QoS::AtLeastOnce, Bytes::from_static(b"body"));
-            let write = retained::Write {
-                node,
-                epoch,
-                number,
-                topic: topic.into(),
-                qos,
-                expiry,
-                empty: false,
-                once: None,
-                refusal: retained::Refusal::Temporary,
-                token: None,
-                body,
-            };
-            let time = replica.time();
-            let entry =
-                retained::Entry { time, limit: None, recovered: false, bounds_expiry: true, writes: vec![write] };
-            RetainedMachine(replica.clone()).apply(number, &entry.encode(), &mut Rows::new()).unwrap();
-            std::thread::sleep(Duration::from_millis(5));
-            assert_eq!(replica.time() > time, expiry.is_some(), "after write {number}");
         }
     }
 
