@@ -134,18 +134,14 @@ struct History {
     /// Time and [held](Memory::held) bytes of the last eviction, if it found no client. That happens because those bytes include the
     /// sockets of peers.
     futile: Option<(Instant, u64)>,
-    /// Time of the last purge of the allocator.
+    /// Time at which the last purge of the allocator has ended.
     purged: Option<Instant>,
 }
 
 impl History {
-    /// Takes in a look, and returns whether the allocator is to be purged now. Free pages must not cause pressure or an eviction.
-    fn purges(&mut self, memory: Memory) -> bool {
-        let is_due = memory.room(WATERMARK) == 0 && self.purged.is_none_or(|at| at.elapsed() >= PURGE_PAUSE);
-        if is_due {
-            self.purged = Some(Instant::now());
-        }
-        is_due
+    /// Returns whether the allocator is to be purged now. Its free pages would cause pressure and evictions.
+    fn needs_purge(&self, memory: Memory) -> bool {
+        memory.room(WATERMARK) == 0 && self.purged.is_none_or(|at| at.elapsed() >= PURGE_PAUSE)
     }
 
     /// Takes in a look, and returns whether new clients are refused.
@@ -175,8 +171,9 @@ impl Watermark {
         let (sockets, mut was_high, mut history) = (SocketMemory::find(), false, History::default());
         loop {
             let mut memory = self.read(sockets.as_ref());
-            if history.purges(memory) {
+            if history.needs_purge(memory) {
                 allocator::purge();
+                history.purged = Some(Instant::now());
                 memory = self.read(sockets.as_ref());
             }
             let watermark = memory.bytes(WATERMARK.from);
@@ -323,11 +320,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_allocator_is_purged_only_above_the_watermark_and_with_pauses() {
-        let mut history = History::default();
-        let mut purges = |anonymous| history.purges(memory([anonymous, 0, 100, 0]));
-        assert_eq!([539, 541, 900].map(&mut purges), [false, true, false]);
+        let history = History { purged: Some(Instant::now()), ..History::default() };
+        let needs_purge = |anonymous| history.needs_purge(memory([anonymous, 0, 100, 0]));
+        assert!(!needs_purge(900));
         tokio::time::advance(PURGE_PAUSE).await;
-        assert_eq!([539, 541].map(purges), [false, true]);
+        assert_eq!([539, 541].map(needs_purge), [false, true]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::Budget;
 
 /// The overdraft is this fraction of the budget's limit.
 const BUDGET_TO_OVERDRAFT: usize = 4;
-/// A user may have this fraction of what stays free, so each of `n` users that want more gets `1 / (n + 2)` of the overdraft. This is the
+/// A user may have this fraction of what remains free after its loan, so each of `n` users that want more gets `1 / (n + 2)` of the overdraft. This is the
 /// dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking 6(2), 1998).
 const FREE_TO_SHARE: usize = 2;
 

@@ -204,6 +204,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         if self.memory.next_look.take_if(|due| *due <= now).is_none() {
             return Ok(());
         }
+        // Another connection of its user may have ended since the last turn.
+        self.renew_loan();
         let is_short = self.memory.is_short();
         let count = |looks: u8, counts: bool| if counts && is_short { looks + 1 } else { 0 };
         self.memory.looks_behind = count(self.memory.looks_behind, self.is_behind());

@@ -179,15 +179,15 @@ where
     install(group, vote, Snapshot { meta, snapshot }).await
 }
 
-/// Installs a snapshot when no other group does, because a group may hold two states meanwhile (docs/adr/0085-snapshot-memory.md). Meta
-/// waits for none, since leases depend on it.
+/// Installs a snapshot when no other group does, because a group may hold two states meanwhile (docs/adr/0085-snapshot-memory.md). The
+/// meta group skips this lock, because leases depend on it.
 ///
 /// The wait is here and not in the state machine: once the engine has the snapshot, it answers no vote until that is installed.
 async fn install(group: &Group, vote: Vote, snapshot: Snapshot) -> Result<proto::RaftReply, Status> {
     let turn =
         OptionFuture::from((group.id != GroupId::META).then(|| Arc::clone(&group.installing).lock_owned())).await;
     let raft = group.raft.clone();
-    // The engine goes on if the leader ends its call, so the turn must outlast the call.
+    // The engine goes on if the leader cancels its call, so a task holds the lock.
     let installed = tokio::spawn(async move {
         let _turn = turn;
         raft.install_full_snapshot(vote, snapshot).await

@@ -87,3 +87,16 @@ async fn a_silent_client_repays_when_the_budget_has_room_and_is_closed_when_the_
     assert!(client.expect_end(ReasonCode::QuotaExceeded).await <= 3 * SECOND);
     assert!(bench.counts.has(Count::Closed(Closed::MemoryLimit)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_stays_if_its_user_gets_room_just_before_its_last_look() {
+    let bench = bench();
+    let (mut client, same_user) = (bench.connect(V5).await, crowd(&bench, "user", 0));
+    client.send_bytes(&encoded(&message(1, LARGE))[..LARGE - 1]).await;
+    sleep(SECOND / 4).await;
+    let _charge = bench.fake.backlog.node().charge(1 << 20);
+    // Two looks have failed, and the third one is due in a quarter of a second.
+    sleep(SECOND).await;
+    drop(same_user);
+    client.expect_silence(60 * SECOND).await;
+}

@@ -239,7 +239,7 @@ async fn stalled_clients_are_evicted_while_a_larger_consumer_of_another_user_dra
     scene.local.crash().await
 }
 
-/// The beginnings of the packets alone are more than twice the budget of 32 MiB.
+/// The beginnings of the packets keep the budget of 32 MiB exceeded for 10 s, after which the broker closes their clients.
 #[tokio::test]
 async fn large_messages_of_a_user_pass_while_the_unfinished_packets_of_another_exceed_the_budget() -> Result<()> {
     allow_many_sockets()?;
