@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn users_get_equal_parts_whoever_came_first_and_leave_some_for_the_next() {
+    fn early_and_late_users_get_equal_parts_and_leave_some_for_the_next() {
         let overdraft = Overdraft::new(Budget::new(BUDGET_TO_OVERDRAFT * SIZE));
         let loans: Vec<_> = (0..10).map(|_| std::array::from_fn(|_| AtomicU32::new(0))).collect();
         for users in [1, 2, 4, 10] {
