@@ -1,9 +1,9 @@
 //! Returns the memory of collections that have become small.
 //!
-//! Hash maps and queues keep the capacity of their largest size, and no budget counts it. A collection that grows with what
-//! clients do calls a method of [`Shrink`] where it removes.
+//! Hash maps and queues keep the capacity of their largest size, and no budget counts it. An emptied B-tree keeps a node for 11 elements.
+//! A collection that grows with what clients do calls a method of [`Shrink`] where it removes.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, Hash};
 
 /// Capacity, in elements, that is not worth releasing in a collection of a node or a shard.
@@ -53,6 +53,15 @@ impl<T> Shrink for Vec<T> {
     fn shrink_above(&mut self, kept: usize) {
         if is_sparse(self.len(), self.capacity(), kept) {
             self.shrink_to(2 * self.len());
+        }
+    }
+}
+
+/// Frees the last node of an empty map. It frees the others itself.
+impl<K, V> Shrink for BTreeMap<K, V> {
+    fn shrink_above(&mut self, _: usize) {
+        if self.is_empty() {
+            self.clear();
         }
     }
 }

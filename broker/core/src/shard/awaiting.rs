@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::session::SessionId;
 use super::state::ShardState;
+use crate::capacity::Shrink as _;
 use crate::live_copies::{LiveIndexes, TOPIC_BYTES};
 use crate::subscriptions::Options;
 use crate::topic::SplitName;
@@ -102,6 +103,7 @@ impl Awaiting {
 
     pub(super) fn remove(&mut self, filter: &str) {
         let Some(former) = self.filters.remove(filter) else { return };
+        self.filters.shrink_closely();
         self.bytes -= former.bytes();
         self.position_bytes -= former.position_bytes();
     }

@@ -411,6 +411,7 @@ impl ShardState {
             self.change_awaiting(id, |awaiting| awaiting.remove(filter));
             let former = self.sessions.get_mut(&id).and_then(|session| {
                 let former = session.profile.subscriptions.remove(filter)?;
+                session.profile.subscriptions.shrink_closely();
                 session.filter_bytes -= filter.len();
                 Some(former)
             });

@@ -125,6 +125,9 @@ impl Deliveries {
     pub(super) fn next(&mut self) -> Option<Outgoing> {
         let next = if self.has_room_for(self.waiting.front()?) { self.waiting.pop_front()? } else { return None };
         self.held_qos0 -= u32::from(next.qos0_message().is_some());
+        if self.waiting.is_empty() {
+            self.waiting = VecDeque::new();
+        }
         Some(next)
     }
 
@@ -230,5 +233,24 @@ impl Deliveries {
             Some(Stage::Sent(_)) => return Err(Ending::protocol_error("pubcomp before pubrec [MQTT-4.3.3-4]")),
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deliveries_that_have_waited_leave_no_capacity() {
+        let (mut deliveries, first) = (Deliveries::new(1, false), PacketId::new(1).unwrap());
+        deliveries.sent(first, QoS::AtLeastOnce);
+        let (topic, payload, retain, properties) = Default::default();
+        let message = Message { topic, payload, qos: QoS::AtLeastOnce, retain, properties };
+        for _ in 0..100 {
+            deliveries.admit(Outgoing::Delivery(Delivery::new(message.clone(), vec![]).into()));
+        }
+        deliveries.acknowledged(first).unwrap();
+        assert_eq!(std::iter::from_fn(|| deliveries.next()).count(), 100);
+        assert_eq!(deliveries.waiting.capacity(), 0);
     }
 }

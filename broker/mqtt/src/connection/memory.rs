@@ -150,10 +150,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.memory.looks_at_packet = 0;
         }
         self.memory.charge.set(self.own_bytes() + self.output.copied());
+        // It renews the loan a second time, because another thread may have queued a message since the first.
         if !is_behind {
             self.memory.looks_behind = 0;
         } else if self.memory.backlog.node().is_exhausted() && !self.renew_loan() {
-            // It asks again, because another thread may have queued a message since the first time.
             return Err(Close::MemoryLimit.into());
         }
         // The queue of a session grows without a turn while the client acknowledges nothing.

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use covey_core::capacity::Shrink as _;
 use covey_mqtt::session::Published;
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use parking_lot::Mutex;
@@ -103,6 +104,7 @@ impl Drop for RetainingGuard {
         *unrouted -= usize::from(!self.is_routed);
         if topics.get(&self.topic).is_some_and(|last| last.number == self.number) {
             topics.remove(&self.topic);
+            topics.shrink_closely();
         }
     }
 }
@@ -119,6 +121,13 @@ mod tests {
         assert!(queue.lock().retaining().has_unrouted());
         drop(waiting);
         assert!(!queue.lock().retaining().has_unrouted());
+    }
+
+    #[test]
+    fn an_answered_publish_leaves_no_memory() {
+        let queue = Arc::<Mutex<PublishQueue>>::default();
+        queue.lock().retaining();
+        assert_eq!(allocation_counter::measure(|| drop(RetainingGuard::new(&queue, "a", false))).bytes_current, 0);
     }
 
     #[test]

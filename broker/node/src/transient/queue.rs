@@ -123,7 +123,7 @@ impl Queue {
             }
             events.push(Event::Deliver(delivery));
         }
-        self.waiting.shrink_if_sparse();
+        self.waiting.shrink_closely();
         events
     }
 
@@ -227,7 +227,7 @@ mod tests {
             queue.pump();
         }
         assert_eq!(queue.check_burst(PATIENCE, false), Ok(None));
-        assert!(queue.waiting.capacity() <= 256);
+        assert!(queue.waiting.capacity() <= 8, "{}", queue.waiting.capacity());
     }
 
     #[test]

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use covey_tests::client::{Client, Options};
 use covey_tests::crowd::allow_many_sockets;
 use covey_tests::local::{Local, free_ports};
 use covey_tests::{Result, wait};
@@ -27,6 +28,7 @@ const WARM_UP: u64 = 200;
 const MANY: u64 = 10_000;
 /// Bytes that each of fewer connections may take beyond the goal.
 const SLACK: u64 = 8 << 10;
+const SOON: Duration = Duration::from_secs(30);
 
 async fn log_in(io: &mut (impl AsyncRead + AsyncWrite + Unpin), has_web_socket: bool) -> Result<()> {
     if has_web_socket {
@@ -40,10 +42,28 @@ async fn log_in(io: &mut (impl AsyncRead + AsyncWrite + Unpin), has_web_socket: 
     Ok(())
 }
 
-#[tokio::test]
 #[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
+fn connections() -> Result<u64> {
+    Ok(std::env::var("COVEY_TEST_CONNECTIONS").map_or(Ok(2000), |count| count.parse())?)
+}
+
+/// Opens numbered connections, and checks that each adds at most `goal` bytes to the memory of the process.
+#[expect(clippy::print_stdout, reason = "the figures are for the documentation")]
+async fn measure<T>(kind: &str, pid: u32, goal: u64, connect: impl AsyncFn(u64) -> Result<T>) -> Result<()> {
+    let (count, connect) = (connections()?, &connect);
+    let admitted = |number| wait::until("a client is admitted", SOON, async move || connect(number).await.ok());
+    let open = |numbers| futures::stream::iter(numbers).map(admitted).buffer_unordered(32).try_collect::<Vec<_>>();
+    let (first, before) = (open(0..WARM_UP).await?, memory(pid, "RssAnon:")?);
+    let (others, after) = (open(WARM_UP..WARM_UP + count).await?, memory(pid, "RssAnon:")?);
+    let each = after.saturating_sub(before) / count;
+    println!("{kind}: {each} bytes for each of {count} connections");
+    assert!(each <= goal + if count < MANY { SLACK } else { 0 }, "{kind}: {each} bytes");
+    drop((first, others));
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_idle_connection_holds_no_large_buffer_on_any_listener() -> Result<()> {
-    let count: u64 = std::env::var("COVEY_TEST_CONNECTIONS").map_or(Ok(2000), |count| count.parse())?;
     let (folder, authority) = (folder().await?, Authority::new()?);
     allow_many_sockets()?;
     let file = folder.path().join("cluster.yaml");
@@ -51,7 +71,7 @@ async fn an_idle_connection_holds_no_large_buffer_on_any_listener() -> Result<()
     for (position, (protocol, has_tls, has_web_socket)) in LISTENERS.into_iter().enumerate() {
         let local = Local::start(&file, &folder.path().join(protocol), free_ports(4)?).await?;
         let (address, pid) = (local.listener(0, position), local.pid(0)?);
-        let connect = async || -> Result<TcpStream> {
+        let connect = async |_| -> Result<TcpStream> {
             let mut socket = TcpStream::connect(&address).await?;
             socket.set_nodelay(true)?;
             if has_tls {
@@ -62,20 +82,33 @@ async fn an_idle_connection_holds_no_large_buffer_on_any_listener() -> Result<()
             }
             Ok(socket)
         };
-        let admitted = |_| wait::until("a client is admitted", Duration::from_secs(30), async || connect().await.ok());
-        let open = |count| futures::stream::iter(0..count).map(admitted).buffer_unordered(32).try_collect::<Vec<_>>();
-        let (first, before) = (open(WARM_UP).await?, memory(pid, "RssAnon:")?);
-        let (others, after) = (open(count).await?, memory(pid, "RssAnon:")?);
-        let each = after.saturating_sub(before) / count;
-        println!("{protocol}: {each} bytes for each of {count} connections");
-        let most = if count < MANY { SLACK } else { 0 }
-            + match (has_tls, has_web_socket) {
-                (true, _) => 20 << 10,
-                (false, true) => 8 << 10,
-                (false, false) => 5 << 10,
-            };
-        assert!(each <= most, "{protocol}: {each} bytes");
-        drop((first, others));
+        let goal = match (has_tls, has_web_socket) {
+            (true, _) => 20 << 10,
+            (false, true) => 8 << 10,
+            (false, false) => 5 << 10,
+        };
+        measure(protocol, pid, goal, connect).await?;
+        local.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_idle_connection_with_a_subscription_holds_little_more() -> Result<()> {
+    let folder = folder().await?;
+    allow_many_sockets()?;
+    let file = folder.path().join("cluster.yaml");
+    Authority::new()?.write(&file, 1)?;
+    for (kind, clean_start, goal) in [("transient", true, 7 << 10), ("durable", false, 7 << 10)] {
+        let local = Local::start(&file, &folder.path().join(kind), free_ports(4)?).await?;
+        let connect = async |number| {
+            let name = format!("device-{number}");
+            let (mut client, _) =
+                Client::admitted(&local.listener(0, 0), &Options { clean_start, ..Options::nobody(&name) }).await?;
+            ensure!(!client.subscribe(&name).await?.is_error());
+            Ok(client)
+        };
+        measure(kind, local.pid(0)?, goal, connect).await?;
         local.stop().await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The limits of the index of all queues, and the bytes of all wills.
+//! The limits of the index of all queues, the bytes of all wills, and what a removed subscription leaves.
 
 use super::*;
 
@@ -52,6 +52,19 @@ fn the_size_of_the_rows_is_not_underestimated_and_falls_with_the_queue() {
     }
     shard.apply(Operation::Acknowledge { client: "c".into(), owner, ranges: vec![range(0, 99)] });
     assert_eq!((shard.state.row_bytes(), shard.state.index_bytes()), empty);
+}
+
+#[test]
+fn a_session_keeps_no_memory_for_a_subscription_that_it_has_removed() {
+    let mut shard = Shard::default();
+    let [warm_up, measured] = ["a", "b"].map(|client| (client, shard.claim(client, 60, 1).owner));
+    let mut churn = |(client, owner): (&str, _)| {
+        shard.subscribe(client, owner, "jobs", QoS::AtLeastOnce);
+        shard.apply(Operation::Unsubscribe { client: client.into(), owner, filters: vec!["jobs".into()] });
+        shard.state.take_effects();
+    };
+    churn(warm_up);
+    assert_eq!(allocation_counter::measure(|| churn(measured)).bytes_current, 0);
 }
 
 /// Applies an operation, and checks the kept sum of the wills against a recount, also after a restart. `expected` is without their fixed bytes.

@@ -13,7 +13,7 @@ use hashbrown::HashTable;
 use smallvec::SmallVec;
 
 use super::{Filter, Name, Patterns, split_level, strip_level};
-use crate::capacity::{TINY, is_sparse};
+use crate::capacity::{Shrink as _, TINY, is_sparse};
 
 /// Bytes of a level whose comparison counts as one more step of a match.
 const BYTES_PER_STEP: usize = 256;
@@ -115,6 +115,16 @@ impl<K, V> Node<K, V> {
 
     fn values_mut(&mut self, below: bool) -> &mut BTreeMap<K, V> {
         if below { &mut self.below } else { &mut self.exact }
+    }
+
+    fn remove_value(&mut self, below: bool, key: &K) -> Option<V>
+    where
+        K: Ord,
+    {
+        let values = self.values_mut(below);
+        let value = values.remove(key);
+        values.shrink_closely();
+        value
     }
 
     fn has_values(&self) -> bool {
@@ -269,7 +279,7 @@ impl<K: Ord, V> Tree<K, V> {
     pub fn remove(&mut self, filter: &Filter, key: &K) -> Option<V> {
         let value = match split_wildcard(filter) {
             (Some(path), below) => self.remove_below_root(path, below, key)?,
-            (None, below) => self.root.values_mut(below).remove(key)?,
+            (None, below) => self.root.remove_value(below, key)?,
         };
         self.len -= 1;
         self.patterns.remove(filter);
@@ -285,7 +295,7 @@ impl<K: Ord, V> Tree<K, V> {
             (path, branch) = (rest, Branch::of(&self.hasher, rest));
         }
         let node = parent.child_mut(branch)?;
-        let value = node.values_mut(below).remove(key)?;
+        let value = node.remove_value(below, key)?;
         if node.has_values() || node.child_count() > 0 {
             node.join_only_child();
         } else {

@@ -96,6 +96,21 @@ fn removed_filters_leave_no_memory_behind() {
     }
 }
 
+#[test]
+fn a_node_that_stays_keeps_no_memory_for_removed_values() {
+    let (mut tree, filter) = (Tree::new(), |text: &str| text.parse::<Filter>().unwrap());
+    for kept in ["x/a", "x/b"] {
+        tree.insert(&filter(kept), 0, 0);
+    }
+    let churn = allocation_counter::measure(|| {
+        for text in ["x", "x/#", "x/a/#", "x/b/#"] {
+            tree.insert(&filter(text), 0, 0);
+            assert_eq!(tree.remove(&filter(text), &0), Some(0));
+        }
+    });
+    assert_eq!(churn.bytes_current, 0);
+}
+
 /// Returns all paths of this number of levels that consist of `a` and `+`, each with a slash at its end.
 fn paths(levels: u32) -> impl Iterator<Item = String> {
     (0..1 << levels)

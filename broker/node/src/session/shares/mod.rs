@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, ReasonCode};
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Join, Operation, ShareId};
 use covey_mqtt::budget::Records;
 use covey_mqtt::session::{Event, Subscription};
@@ -125,6 +126,7 @@ impl Shares {
                 None => {}
             }
         }
+        self.requested.shrink_closely();
     }
 
     /// Notes a share as joined.
@@ -139,6 +141,7 @@ impl Shares {
     /// Notes a joined share as left. Returns whether it was joined.
     fn leave(&mut self, share: &str) -> bool {
         let Some((share, has_withheld)) = self.joined.remove_entry(share) else { return false };
+        self.joined.shrink_closely();
         self.left.insert(share, Left { is_answered: false, has_withheld });
         self.update_charge();
         true
@@ -148,6 +151,7 @@ impl Shares {
     fn forget_left(&mut self, share: &str) -> bool {
         let was_left = self.left.remove(share).is_some();
         if was_left {
+            self.left.shrink_closely();
             self.set_text_bytes(self.text_bytes - TEXT_COPIES * share.len());
         }
         was_left
@@ -226,6 +230,8 @@ impl Shares {
             *count -= 1;
         } else {
             self.held.remove(&message.share);
+            self.held.shrink_closely();
+            self.unacknowledged.shrink_closely();
             self.set_text_bytes(self.text_bytes - message.share.len());
         }
         Some(message)

@@ -1,5 +1,6 @@
 //! Packet ids, windows and charges of the shares of a connection.
 
+use covey_codec::QoS;
 use covey_mqtt::budget::{Backlog, Budget, Overdraft};
 
 use super::super::inflight::tests::item;
@@ -93,6 +94,25 @@ fn the_copies_of_a_client_id_are_charged_while_shares_that_were_left_stay_open()
     assert!(backlog.bytes() > 100 * 4 * client.len(), "{}", backlog.bytes());
     assert!(texts.iter().all(|share| shares.forget_left(share)));
     assert_eq!(backlog.bytes(), 0);
+}
+
+#[test]
+fn a_connection_keeps_no_memory_for_a_share_that_it_has_left() {
+    let (mut shares, text) = (new_shares(10, &[], OwnerEpoch::FIRST), "$share/g/a");
+    let churn = allocation_counter::measure(|| {
+        let (no_local, retain_as_published, retain_handling, identifier) = Default::default();
+        let (filter, qos) = (MqttStr::new(text).unwrap(), QoS::AtLeastOnce);
+        let wanted = Subscription { filter, qos, no_local, retain_as_published, retain_handling, identifier };
+        shares.request(&wanted.filter);
+        shares.end_request(&[wanted]);
+        shares.join(text);
+        for event in shares.take(&messages(3)).unwrap().0 {
+            let Event::Deliver(delivery) = event else { panic!("{event:?}") };
+            shares.acknowledge(delivery.packet_id.unwrap()).unwrap();
+        }
+        assert!(shares.leave(text) && shares.forget_left(text));
+    });
+    assert_eq!(churn.bytes_current, 0);
 }
 
 #[test]

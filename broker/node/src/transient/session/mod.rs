@@ -6,6 +6,7 @@ mod live_copies;
 use std::collections::{BTreeMap, BTreeSet};
 
 use covey_codec::{MqttStr, PacketId};
+use covey_core::capacity::Shrink as _;
 use covey_core::shard::Publication;
 use covey_core::subscriptions::Options;
 use covey_core::topic::Filter;
@@ -153,7 +154,9 @@ impl TransientSession {
             self.requests.remove(&place);
         }
         self.end_awaiting();
-        self.subscriptions.remove(text).is_some_and(|filter| filters.remove(&filter, self.connection))
+        let removed = self.subscriptions.remove(text);
+        self.subscriptions.shrink_closely();
+        removed.is_some_and(|filter| filters.remove(&filter, self.connection))
     }
 
     /// Gives the subscriptions to the node's filters for their removal, at the end of the session.
@@ -245,10 +248,12 @@ impl TransientSession {
         self.end_awaiting();
     }
 
-    /// Forgets the live copies if no subscription awaits retained messages any more.
+    /// Forgets the live copies and frees the maps if no subscription awaits retained messages any more.
     fn end_awaiting(&mut self) {
         if self.awaiting.is_empty() {
             self.live = None;
+            self.awaiting.shrink_closely();
+            self.requests.shrink_closely();
         }
         self.charge_records();
     }

@@ -53,6 +53,28 @@ fn note(session: &mut TransientSession, filters: &Filters, topic: &str, index: u
     session.note_live_copy(&LiveCopy::new(SplitName::new(&topic.parse().unwrap()), index, filters));
 }
 
+/// Returns the bytes that are freed with a session which has got the retained messages of its only filter, and then `is_removed`.
+fn bytes_after_a_subscribe(is_removed: bool) -> i64 {
+    let filters = Filters::with_limit(u64::MAX);
+    let backlog = Backlog::new(Overdraft::new(Budget::new(0)), "user");
+    let (mut session, text, request) = subscribed_with(&filters, "a", &backlog);
+    assert!(session.queue_requests(vec![request]));
+    while let Some(request) = session.next_request() {
+        session.end_request(&request);
+    }
+    if is_removed {
+        assert!(session.unsubscribe(&filters, &text));
+    }
+    drop(text);
+    -allocation_counter::measure(|| drop(session)).bytes_current
+}
+
+#[test]
+fn a_session_keeps_no_memory_for_requests_that_have_ended() {
+    let [subscribed, removed] = [false, true].map(bytes_after_a_subscribe);
+    assert!(subscribed < 1024 && removed == 0, "{subscribed} and {removed} bytes");
+}
+
 #[test]
 fn an_older_retained_copy_never_follows_a_newer_live_one() {
     let filters = Filters::with_limit(u64::MAX);

@@ -31,6 +31,7 @@ impl Unsubscribes {
         if let Some(OfConnection { last_applied, pending, .. }) = self.0.get_mut(&owner) {
             *last_applied += 1;
             pending.retain(|_, number| number > last_applied);
+            pending.shrink_closely();
         }
     }
 
@@ -67,5 +68,17 @@ mod tests {
             assert_eq!(["resent", "other"].map(|filter| unsubscribes.is_pending(owner, filter)), expected);
         }
         assert!(unsubscribes.has_any(owner));
+    }
+
+    #[test]
+    fn an_applied_unsubscribe_leaves_only_its_numbers() {
+        let (mut unsubscribes, owner) = (Unsubscribes::default(), OwnerEpoch::FIRST);
+        unsubscribes.on_queued(owner, &[]);
+        unsubscribes.on_applied(owner);
+        let churn = allocation_counter::measure(|| {
+            unsubscribes.on_queued(owner, &["a".into()]);
+            unsubscribes.on_applied(owner);
+        });
+        assert_eq!(churn.bytes_current, 0);
     }
 }
