@@ -35,14 +35,14 @@ const EMPTY_RECORDS: Rate = Rate { per_second: NonZeroU32::new(2).unwrap(), burs
 #[derive(Debug)]
 pub(super) struct Socket<IO> {
     io: IO,
-    /// Bytes that may be read until the next plaintext.
-    allowed: usize,
+    /// Bytes that were read since the last plaintext. rustls may hold them all, as the beginning of a handshake message.
+    since_plaintext: usize,
     /// Bytes that were read since the task has last waited or yielded here.
     in_turn: usize,
     records: Records,
     /// Token bucket for records without plaintext; `None` during the handshake.
     empty_records: Option<Bucket>,
-    /// Size of the buffer in which rustls collects records, in bytes. It shrinks only if no record is unfinished at the next read.
+    /// Size of the buffer in which rustls collects records, in bytes. It shrinks only if no record or message is unfinished at the next read.
     collected: usize,
     /// Counts that buffer beyond its least size, and as much plaintext. Records that wait for a full socket do not count: the kernel
     /// then holds several times as much.
@@ -84,11 +84,11 @@ pub(super) struct Tls<IO>(TlsStream<Socket<IO>>);
 impl<IO> Socket<IO> {
     pub(super) fn new(io: IO, footprint: Arc<Footprint>) -> Self {
         let records = Records::default();
-        Self { io, allowed: MAX_HANDSHAKE, in_turn: 0, records, empty_records: None, collected: 0, footprint }
+        Self { io, since_plaintext: 0, in_turn: 0, records, empty_records: None, collected: 0, footprint }
     }
 
     fn set_collected(&mut self, bytes: usize) {
-        self.collected = bytes.min(MAX_RECORD);
+        self.collected = bytes.min(MAX_RECORD).max(self.since_plaintext);
         self.footprint.set_tls_bytes(2 * self.collected.saturating_sub(READ_BYTES));
     }
 
@@ -96,7 +96,8 @@ impl<IO> Socket<IO> {
     fn is_within_limits(&mut self) -> bool {
         let count = self.records.unread;
         let takes = |bucket: &mut Bucket| bucket.try_take(count, Instant::now());
-        if self.allowed == 0 || (count > 0 && !self.empty_records.as_mut().is_none_or(takes)) {
+        let allowed = if self.empty_records.is_some() { MAX_RECORD } else { MAX_HANDSHAKE };
+        if self.since_plaintext >= allowed || (count > 0 && !self.empty_records.as_mut().is_none_or(takes)) {
             return false;
         }
         self.records.unread = 0;
@@ -107,7 +108,7 @@ impl<IO> Socket<IO> {
 impl<IO: AsyncRead + AsyncWrite + Unpin> Tls<IO> {
     pub(super) fn new(mut accepted: TlsStream<Socket<IO>>) -> Self {
         let socket = accepted.get_mut().0;
-        (socket.allowed, socket.records.unread) = (MAX_RECORD, 0);
+        (socket.since_plaintext, socket.records.unread) = (0, 0);
         socket.empty_records = Some(Bucket::full(EMPTY_RECORDS, Instant::now()));
         Self(accepted)
     }
@@ -133,7 +134,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Socket<IO> {
         let read = part.filled().len();
         self.records.scan(part.filled());
         buf.advance(read);
-        self.allowed = self.allowed.saturating_sub(read);
+        self.since_plaintext += read;
         self.in_turn = in_turn + read;
         let collected = self.collected.max(unfinished + read);
         self.set_collected(collected);
@@ -154,7 +155,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tls<IO> {
             return Poll::Ready(Ok(()));
         }
         let (socket, session) = self.0.get_mut();
-        socket.allowed = MAX_RECORD;
+        socket.since_plaintext = 0;
         let mut reader = session.reader();
         // Each chunk is the plaintext of one record. The next call reports an error or the end of the stream.
         while buf.remaining() > 0
@@ -324,9 +325,8 @@ mod tests {
         assert!(server.read_u8().now_or_never().is_none(), "the bucket had all its tokens");
     }
 
-    #[tokio::test]
-    async fn a_handshake_message_without_end_fails_the_stream_after_the_size_of_a_record() {
-        let (client, mut server) = connected().await;
+    /// Sends the beginning of a handshake message in complete records, and returns the socket.
+    async fn begin_a_key_update(client: client::TlsStream<DuplexStream>, records: u64) -> DuplexStream {
         let (mut socket, session) = client.into_inner();
         let (first, ConnectionTrafficSecrets::Aes256Gcm { key, iv }) = session.dangerous_extract_secrets().unwrap().tx
         else {
@@ -334,13 +334,29 @@ mod tests {
         };
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_ref()).unwrap());
         // Records of TLS 1.3 with 8,000 bytes each of a KeyUpdate that announces 65,535 (RFC 8446, 5.2).
-        for sequence in first..first + 4 {
+        for sequence in first..first + records {
             let mut record = [&[24, 0, 0xff, 0xff][..], &[0; 7996], &[22]].concat();
             let header = [[23, 3, 3].as_slice(), &8017_u16.to_be_bytes()].concat();
             let nonce = rustls::crypto::cipher::Nonce::new(&iv, sequence).0;
             key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(&header), &mut record).unwrap();
             socket.write_all(&[header, record].concat()).await.unwrap();
         }
+        socket
+    }
+
+    #[tokio::test]
+    async fn the_complete_records_of_an_unfinished_handshake_message_are_charged() {
+        let (client, mut server) = connected().await;
+        let _socket = begin_a_key_update(client, 2).await;
+        assert!(server.read_u8().now_or_never().is_none());
+        let charged = server.0.get_ref().0.footprint.tls_bytes();
+        assert!(charged >= 16_000, "{charged} bytes");
+    }
+
+    #[tokio::test]
+    async fn a_handshake_message_without_end_fails_the_stream_after_the_size_of_a_record() {
+        let (client, mut server) = connected().await;
+        let _socket = begin_a_key_update(client, 4).await;
         let error = server.read_u8().now_or_never().expect("the stream waits for the rest").unwrap_err();
         assert!(error.to_string().contains("without data"), "{error}");
     }
