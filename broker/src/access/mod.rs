@@ -23,6 +23,7 @@ mod jwt;
 mod login;
 mod membership;
 mod observer;
+mod password_cache;
 mod proof;
 mod question;
 mod refusals;

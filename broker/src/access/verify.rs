@@ -4,9 +4,7 @@
 //! [`Work`] of the document. A success costs what the user's own verifiers cost; successes of hashes are cached, for the
 //! address from which they came.
 
-use std::collections::HashSet;
 use std::hint::black_box;
-use std::mem;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -17,17 +15,17 @@ use covey_contract::rate::{Addresses, Rate, network};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use parking_lot::Mutex;
 use sha2::Sha256;
+use sha2::digest::consts::U16;
 use tokio::time::Instant;
 
 use super::hash::{Hash, Work};
 use super::hashing::Hashing;
 use super::observer::{AuthMethod, Observer};
+use super::password_cache::{Digest, PasswordCache, Ticket};
 use super::proof::Proof;
 use super::user_source::{Client, Refused};
 use super::users::{Principal, Users};
 
-/// Entries in one generation of the cache. There are two generations.
-const CACHED: usize = 32_768;
 /// Failures of one address: 20 at once, and then one a second. Addresses beyond those that are tracked are bounded only by
 /// the hashing queue.
 const FAILURES: Rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from_secs(20) };
@@ -36,8 +34,7 @@ const FAILURES: Rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from
 pub(super) struct Passwords {
     /// Random key of this process, never stored: tickets in the cache are worthless elsewhere.
     key: [u8; 32],
-    /// Tickets of passwords that matched a hash.
-    cache: Mutex<Generations>,
+    cache: Mutex<PasswordCache>,
     /// Failed attempts by address.
     failures: Addresses,
     /// Queue of checks against hashes.
@@ -137,19 +134,27 @@ impl Passwords {
         if hashes.is_empty() {
             black_box(self.ticket(client, ""));
         }
-        hashes.iter().position(|hash| self.cache.lock().contains(&self.ticket(client, &hash.identity())))
+        hashes.iter().position(|hash| {
+            let ticket = self.ticket(client, &hash.identity());
+            self.cache.lock().admits(ticket)
+        })
     }
 
-    /// Returns the cache key of a success: a MAC over user name, password, hash and address. With the address, because the
-    /// cache is asked before the limit: from elsewhere nobody may guess a password that is cached.
-    fn ticket(&self, client: &Client<'_>, hash: &str) -> [u8; 32] {
+    /// Returns the login as the cache sees it. With the network, because the cache is asked before the limit: from elsewhere nobody may
+    /// guess a password that is cached, or have it removed.
+    fn ticket(&self, client: &Client<'_>, hash: &str) -> Ticket {
+        let network = network(client.peer).to_string();
+        let account = self.digest(&[client.username.as_bytes(), hash.as_bytes(), network.as_bytes()]);
+        Ticket { account, password: self.digest(&[&account, client.password]) }
+    }
+
+    fn digest(&self, parts: &[&[u8]]) -> Digest {
         let mut mac = keyed(&self.key);
-        let address = network(client.peer).to_string();
-        for part in [client.username.as_bytes(), client.password, hash.as_bytes(), address.as_bytes()] {
+        for part in parts {
             mac.update(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_be_bytes());
             mac.update(part);
         }
-        mac.finalize().into_bytes().into()
+        mac.finalize().into_bytes().split::<U16>().0.into()
     }
 }
 
@@ -182,35 +187,6 @@ fn keyed(key: &[u8]) -> Hmac<Sha256> {
     Hmac::new_from_slice(key).expect("HMAC takes keys of every length")
 }
 
-/// A set that evicts entries that were not looked up during the last `CACHED` to 2 × `CACHED` insertions.
-#[derive(Default)]
-struct Generations {
-    /// Entries inserted or looked up since the last rotation; at most `CACHED`.
-    young: HashSet<[u8; 32]>,
-    /// The previous generation, less the entries that were looked up since.
-    old: HashSet<[u8; 32]>,
-}
-
-impl Generations {
-    fn contains(&mut self, ticket: &[u8; 32]) -> bool {
-        if self.young.contains(ticket) {
-            return true;
-        }
-        let found = self.old.remove(ticket);
-        if found {
-            self.insert(*ticket);
-        }
-        found
-    }
-
-    fn insert(&mut self, ticket: [u8; 32]) {
-        if self.young.len() >= CACHED {
-            self.old = mem::take(&mut self.young);
-        }
-        self.young.insert(ticket);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use covey_contract::access::{Document, FORMAT, User, Verifier};
@@ -230,6 +206,25 @@ mod tests {
         let guesses = at_once("guess").await;
         let compared = guesses.iter().filter(|guess| matches!(guess, Err(Failure::BadCredentials))).count();
         assert!((20..=20 + workers).contains(&compared), "{compared}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cached_password_cannot_be_guessed_from_a_limited_address() {
+        let disk = Disk::new();
+        let access = disk.open();
+        let users = ["ann", "bob"].map(|name| user(name, argon2id("secret"), "a"));
+        apply(&access, &document(1, users.into())).await;
+        for name in ["ann", "bob"] {
+            login(&access, name, "secret").await.unwrap();
+        }
+        for number in 0..100 {
+            login(&access, "ann", &format!("guess {number}")).await.unwrap_err();
+            login(&access, "bob", &format!("outdated {}", number % 3)).await.unwrap_err();
+        }
+        assert_eq!(login(&access, "ann", "secret").await.err(), Some(Failure::Busy));
+        assert!(login(&access, "bob", "secret").await.is_ok(), "devices with former passwords have locked him out");
+        tokio::time::sleep(Duration::from_mins(1)).await;
+        assert!(login(&access, "ann", "secret").await.is_ok());
     }
 
     #[test]
@@ -266,22 +261,5 @@ mod tests {
             assert!(own.without(&some.work).is_empty(), "{name} costs more than the others");
         }
         assert!(users(vec![user("none", vec![])]).work.is_empty());
-    }
-
-    fn ticket(number: usize) -> [u8; 32] {
-        let mut ticket = [0; 32];
-        ticket[..8].copy_from_slice(&number.to_be_bytes());
-        ticket
-    }
-
-    #[test]
-    fn the_cache_is_bounded_and_keeps_what_is_used() {
-        let mut cache = Generations::default();
-        for number in 0..5 * CACHED {
-            cache.insert(ticket(number));
-            assert!(cache.contains(&ticket(0)), "lost after {number}");
-            assert!(cache.young.len() + cache.old.len() <= 2 * CACHED + 1);
-        }
-        assert!(!cache.contains(&ticket(1)));
     }
 }
