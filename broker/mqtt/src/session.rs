@@ -29,6 +29,15 @@ pub fn exchange_bytes(client_id: &str) -> usize {
     client_id.len() + 256
 }
 
+/// Reduces a Message Expiry Interval in seconds by the time that the message has waited ([MQTT-3.3.2-6]). Returns whether the message has
+/// expired. Less than a second changes nothing, so a message with an interval of 0 passes if it does not wait.
+pub fn age(expiry: &mut Option<u32>, waited: Duration) -> bool {
+    let waited = u32::try_from(waited.as_secs()).unwrap_or(u32::MAX);
+    let Some(left) = expiry.as_mut().filter(|_| waited > 0) else { return false };
+    *left = left.saturating_sub(waited);
+    *left == 0
+}
+
 /// Request of an authenticated client to open its session.
 #[derive(Debug, Clone)]
 pub struct ConnectRequest {

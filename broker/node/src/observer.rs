@@ -19,7 +19,7 @@ pub trait Observer: Send + Sync + 'static {
     fn dropped_slow(&self);
     /// `count` full inboxes did not take a message.
     fn missed(&self, count: u64);
-    /// `count` messages expired in inboxes.
+    /// `count` messages expired in inboxes, or before they were routed.
     fn expired(&self, count: u64);
     /// `count` messages were in the inbox of a session or a share when it ended.
     fn discarded(&self, count: u64);

@@ -16,7 +16,7 @@ use super::open::{Connection, TURN};
 use super::replies::Reply;
 use super::wire::Unsent;
 use crate::budget::ALLOWANCE;
-use crate::session::{Close, Delivery, Event, Session, Sessions};
+use crate::session::{Close, Delivery, Event, Session, Sessions, age};
 
 /// Most events of the session that are handled in one turn.
 const EVENTS_PER_TURN: usize = 256;
@@ -315,13 +315,4 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
         }
     }
-}
-
-/// Reduces an expiry in seconds by the time that the message has waited ([MQTT-3.3.2-6]). Returns whether the message has
-/// expired.
-fn age(expiry: &mut Option<u32>, waited: Duration) -> bool {
-    let waited = u32::try_from(waited.as_secs()).unwrap_or(u32::MAX);
-    let Some(left) = expiry.as_mut().filter(|_| waited > 0) else { return false };
-    *left = left.saturating_sub(waited);
-    *left == 0
 }

@@ -175,7 +175,7 @@ impl Session for NodeSession {
                 Some(Routed::Pending(pending)) => pending.outcome().await,
                 Some(Routed::Retained(receipts, _retaining)) => receipts.await,
                 Some(Routed::Refused) => Some(Published::QuotaExceeded),
-                Some(Routed::Repeated) => Some(Published::Accepted),
+                Some(Routed::Repeated | Routed::Expired) => Some(Published::Accepted),
                 Some(Routed::Fenced) | None => None,
             };
             if let (Some(Published::QuotaExceeded), Some(id)) = (&published, packet_id)

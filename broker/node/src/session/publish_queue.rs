@@ -6,7 +6,7 @@ use std::time::Duration;
 use covey_codec::QoS;
 use covey_core::shard::Outcome;
 use covey_mqtt::budget::{ALLOWANCE, Backlog, Budget, Charge};
-use covey_mqtt::session::Message;
+use covey_mqtt::session::{Message, age};
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -105,6 +105,28 @@ pub(super) struct QueuedPublish {
     pub(super) subscribed: Option<Subscribing>,
     /// Set if it shares the write of an earlier retained publish.
     pub(super) write: Option<RetainedWrite>,
+    /// `None` if the message does not expire, or its expiry is [fixed](Self::fix_expiry).
+    pub(super) lifetime: Option<Lifetime>,
+}
+
+/// The Message Expiry Interval of a publish, and the time from which it counts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lifetime {
+    seconds: u32,
+    since: Instant,
+}
+
+impl Lifetime {
+    /// Returns a lifetime of so many seconds from now.
+    pub(super) fn begin(seconds: u32) -> Self {
+        Self { seconds, since: Instant::now() }
+    }
+
+    /// Sets `expiry` to the seconds that are left. Returns whether the message has expired.
+    pub(super) fn update(self, expiry: &mut Option<u32>) -> bool {
+        *expiry = Some(self.seconds);
+        age(expiry, self.since.elapsed())
+    }
 }
 
 /// Reservation of the packet id of a QoS 2 publish.
@@ -151,6 +173,8 @@ pub(super) enum Routed {
     Refused,
     /// A QoS 2 packet id that was received before and not released.
     Repeated,
+    /// It has expired in the queue, and is acknowledged without being routed ([MQTT-3.3.2-5]).
+    Expired,
     /// A later connection of the client has written to the retained topic. The publish is dropped and gets no answer.
     Fenced,
 }
@@ -330,7 +354,14 @@ impl QueuedPublish {
     ) -> (Self, oneshot::Receiver<Routed>) {
         let (routed, receiver) = oneshot::channel();
         let bytes = if message.qos == QoS::AtMostOnce { 0 } else { message::size(&message) + client.len() };
-        (Self { message, bytes, reservation, routed, subscribed: None, write: None }, receiver)
+        let lifetime = message.properties.message_expiry_interval.map(Lifetime::begin);
+        (Self { message, bytes, reservation, routed, subscribed: None, write: None, lifetime }, receiver)
+    }
+
+    /// Sets the expiry with which a retained message is stored, and keeps it from expiring during the write. The retained group counts
+    /// from its commit on, and present subscribers have to get what new ones will.
+    pub(super) fn fix_expiry(&mut self) {
+        self.lifetime.take_if(|lifetime| !lifetime.update(&mut self.message.properties.message_expiry_interval));
     }
 
     /// Returns whether its commit must not overlap with that of another publish of the session: it has to wait for

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::local::SessionState;
 use super::node_session::NodeSession;
-use super::publish_queue::{QueuedPublish, Reservation, Routed};
+use super::publish_queue::{Lifetime, QueuedPublish, Reservation, Routed};
 use super::retained_write::RetainedWrite;
 use super::retaining::RetainingGuard;
 use crate::channel::reply;
@@ -42,6 +42,7 @@ struct Committed {
     charged: Option<Bytes>,
     /// See [`QueuedPublish::bytes`].
     bytes: usize,
+    lifetime: Option<Lifetime>,
 }
 
 /// The publishes that have left the queue and are not routed yet.
@@ -254,8 +255,12 @@ impl NodeSession {
     async fn route_committed(&self, committed: Committed, commits: &mut Commits) -> Option<()> {
         let mut fill = committed.fill;
         let routed = match committed.publish {
-            Ok((publication, attempt, retaining)) => loop {
+            Ok((mut publication, attempt, retaining)) => loop {
                 self.context.lease.until_valid(self.local.epoch).await.ok()?;
+                if committed.lifetime.is_some_and(|lifetime| lifetime.update(&mut publication.expiry)) {
+                    self.context.observer.expired(1);
+                    break Routed::Expired;
+                }
                 let route = || self.context.router.route(&publication, attempt, fill, self.local.epoch);
                 match commits.turn.run(route).await {
                     Ok(pending) => {
@@ -323,8 +328,11 @@ impl NodeSession {
     }
 
     /// Requests the commit of a retained message, in the order of the calls. The future waits for it, or else for the reservation.
-    fn commit(&self, publish: QueuedPublish, permit: Permit) -> BoxFuture<'static, Option<Committed>> {
-        let QueuedPublish { message, bytes, mut reservation, routed, mut write, .. } = publish;
+    fn commit(&self, mut publish: QueuedPublish, permit: Permit) -> BoxFuture<'static, Option<Committed>> {
+        if publish.message.retain {
+            publish.fix_expiry();
+        }
+        let QueuedPublish { message, bytes, mut reservation, routed, mut write, lifetime, .. } = publish;
         let (mut publication, mut retaining) = (message::publication(&message, &self.local.client), None);
         let refusal = if self.is_refusal_final() { Refusal::Final } else { Refusal::Temporary };
         // A durable session of MQTT 3.1.1 keeps the packet id of a refused QoS 2 publish, and sends the message again.
@@ -348,8 +356,9 @@ impl NodeSession {
             if publication.retain && is_retried && matches!(attempt, Err(Routed::Refused)) {
                 session.queue.lock().retaining().refused.insert(publication.topic.clone());
             }
+            let lifetime = lifetime.or_else(|| publication.expiry.map(Lifetime::begin));
             let publish = attempt.map(|attempt| (publication, attempt, retaining));
-            Some(Committed { publish, routed, permit, fill, charged, bytes })
+            Some(Committed { publish, routed, permit, fill, charged, bytes, lifetime })
         })
     }
 

@@ -32,10 +32,13 @@ impl RetainedWrite {
         store: impl FnOnce(Option<&Message>) -> oneshot::Receiver<(u64, Outcome)>,
     ) -> Self {
         // The newest one must pass no other publish. If that had to wait, it would be stored and then routed late, or never.
-        let sharing: Vec<_> = waiting
+        let mut sharing: Vec<_> = waiting
             .take(if may_share(message) { MAX_SUPERSEDED.get() } else { 0 })
             .take_while(|later| later.message.topic == message.topic && may_share(&later.message) && !later.is_alone())
             .collect();
+        for later in &mut sharing {
+            later.fix_expiry();
+        }
         let stored = store(sharing.last().map(|newest| &newest.message)).shared();
         let is_superseded = !sharing.is_empty();
         for (age, later) in sharing.into_iter().rev().enumerate() {

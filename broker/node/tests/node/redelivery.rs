@@ -4,12 +4,23 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::{PacketId, QoS, ReasonCode};
-use covey_mqtt::session::{Ended, Event, Message, Published, Session, Subscription};
+use covey_mqtt::session::{ConnectRequest, Connected, Ended, Event, Message, Published, Session, Subscription};
+use covey_types::GroupId;
+use futures::future::join_all;
+use tokio::time::sleep;
 
-use crate::one_shard;
-use crate::test_cluster::{TestCluster, delivery, filter, message, receive, text, until};
+use crate::one_shard::{self, publish, subscribe};
+use crate::test_cluster::{TestCluster, delivery, filter, message, receive, request, text, until, within};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
+/// Time after which a message with an expiry of one second has just expired.
+const PAST_A_SECOND: Duration = Duration::from_millis(1020);
+
+fn expiring(payload: &str, seconds: u32) -> Message {
+    let mut job = message("jobs", payload);
+    job.properties.message_expiry_interval = Some(seconds);
+    job
+}
 
 fn exactly_once(filter_text: &str) -> Subscription {
     Subscription { qos: QoS::ExactlyOnce, ..filter(filter_text) }
@@ -119,17 +130,84 @@ async fn a_message_that_waits_for_its_client_has_less_expiry_left_and_none_at_it
     worker.session.end(BROKEN);
     let publisher = cluster.connect(0, "publisher", 0).await;
     for (payload, expiry) in [("short", 1), ("long", 100)] {
-        let mut job = message("jobs", payload);
-        job.properties.message_expiry_interval = Some(expiry);
-        assert_eq!(publisher.session.publish(job, None).await, Published::Accepted);
+        assert_eq!(publisher.session.publish(expiring(payload, expiry), None).await, Published::Accepted);
     }
-    // The leader of a shard looks at the time every second.
-    tokio::time::sleep(Duration::from_millis(2500)).await;
+    sleep(PAST_A_SECOND).await;
     let mut worker = cluster.connect(0, "worker", 600).await;
-    let arrived = delivery(&mut worker).await.message;
-    let left = arrived.properties.message_expiry_interval;
-    assert_eq!(arrived.payload, "long");
-    assert!(left.is_some_and(|left| (80..=99).contains(&left)), "{left:?}");
+    expect_aged(&mut worker, "long").await;
+}
+
+/// Receives a message that was published with an expiry of 100 s, and has waited for at least a second.
+async fn expect_aged(client: &mut Connected<impl Session>, payload: &str) {
+    let arrived = delivery(client).await;
+    let left = arrived.message.properties.message_expiry_interval;
+    assert_eq!(arrived.message.payload, payload);
+    assert!(left.is_some_and(|left| (60..=99).contains(&left)), "{left:?}");
+    client.session.acknowledge(arrived.packet_id.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_behind_a_full_window_is_not_sent_just_after_its_expiry_3_3_2_5() {
+    let cluster = one_shard::single_node().await;
+    let mut worker = cluster.admit(0, ConnectRequest { receive_maximum: 1, ..request("worker", 600) }).await;
+    subscribe(&worker.session, filter("jobs")).await;
+    let publisher = cluster.admit(0, request("publisher", 0)).await;
+    for job in [message("jobs", "first"), expiring("short", 1), expiring("long", 100)] {
+        assert_eq!(publish(&publisher.session, job).await, Published::Accepted);
+    }
+    let (_, first) = receive(&mut worker).await;
+    sleep(PAST_A_SECOND).await;
+    worker.session.acknowledge(first);
+    expect_aged(&mut worker, "long").await;
+}
+
+/// The publishes wait for a SUBSCRIBE of their client, and that for a node which it cannot reach.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn time_in_the_queue_of_its_publisher_counts_towards_the_expiry_of_a_message_3_3_2_5() {
+    let starting = one_shard::cluster(|config| config.fence.lease = Duration::from_secs(30));
+    let cluster = Box::pin(starting).await;
+    let mut subscribers =
+        [cluster.admit(0, request("durable", 600)).await, cluster.admit(0, request("transient", 0)).await];
+    for subscriber in &subscribers {
+        subscribe(&subscriber.session, filter("jobs")).await;
+    }
+    let publisher = cluster.admit(0, request("publisher", 0)).await;
+    cluster.links().cut(0, 1);
+    let _suback = publisher.session.subscribe(vec![filter("answers")]);
+    let jobs = [expiring("short", 1), expiring("long", 100), Message { retain: true, ..expiring("retained", 100) }];
+    let answers = join_all(jobs.map(|job| publisher.session.publish(job, None)));
+    sleep(PAST_A_SECOND).await;
+    cluster.links().heal();
+    assert_eq!(within("PUBACKs", answers).await, [Published::Accepted; 3]);
+    for subscriber in &mut subscribers {
+        expect_aged(subscriber, "long").await;
+        expect_aged(subscriber, "retained").await;
+    }
+    assert_eq!(cluster.counts.expired.load(Ordering::Relaxed), 1);
+    let mut reader = cluster.admit(0, request("reader", 0)).await;
+    subscribe(&reader.session, filter("jobs")).await;
+    expect_aged(&mut reader, "retained").await;
+}
+
+/// The retained group counts the expiry from its commit on, so new subscribers get the last message. With one thread, all of them
+/// are queued before the first is stored, and share its write.
+#[tokio::test]
+async fn retained_messages_whose_write_outlasts_their_expiry_also_reach_present_subscribers() {
+    let starting = one_shard::cluster(|config| config.fence.lease = Duration::from_secs(30));
+    let cluster = Box::pin(starting).await;
+    cluster.lead(GroupId::RETAINED, 1).await;
+    let mut client = cluster.admit(0, request("client", 0)).await;
+    subscribe(&client.session, Subscription { retain_handling: 2, ..filter("jobs") }).await;
+    cluster.links().cut(0, 1);
+    for number in 0..100 {
+        let state = Message { retain: true, qos: QoS::AtMostOnce, ..expiring(&number.to_string(), 2) };
+        drop(client.session.publish(state, None));
+    }
+    sleep(2 * PAST_A_SECOND).await;
+    cluster.links().heal();
+    for number in 0..100 {
+        assert_eq!(delivery(&mut client).await.message.payload, number.to_string());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,9 +224,7 @@ async fn expired_messages_make_room_in_the_queue_of_an_offline_session() {
     worker.session.subscribe(vec![filter("jobs")]).await;
     worker.session.end(BROKEN);
     let publisher = cluster.admitted(0, "publisher").await;
-    for (payload, expiry) in [("first", None), ("short", Some(1)), ("second", Some(600))] {
-        let mut job = message("jobs", payload);
-        job.properties.message_expiry_interval = expiry;
+    for job in [message("jobs", "first"), expiring("short", 1), expiring("second", 600)] {
         assert_eq!(publisher.session.publish(job, None).await, Published::Accepted);
     }
     until("a message has expired", || cluster.counts.expired.load(Ordering::Relaxed) == 1).await;

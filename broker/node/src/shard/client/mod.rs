@@ -18,6 +18,7 @@ use covey_core::shard::{
     Claim, Enqueue, Holder, Join, Operation, Outcome, Publication, Qos0Receivers, SenderSeq, ShareId,
 };
 use covey_mqtt::budget::{Budget, Charge};
+use covey_mqtt::session::age;
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch, ShardId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -30,7 +31,6 @@ use self::members::Members;
 use self::serve::Search;
 use super::link::{Link, LinkSender};
 use super::wire::{Acknowledgement, Flush, FromShard, HeldSession, SharedDelivery, ToShard};
-use crate::clock::whole_seconds;
 use crate::membership::FormatLevel;
 use crate::publish::message::with_retained_index;
 use crate::publish::{Attempt, Fill};
@@ -134,9 +134,10 @@ struct Kept {
 impl Kept {
     /// Returns the message with the expiry that is left ([MQTT-3.3.2-6]). An expired one is sent too, because its number must not be missing.
     fn resend(&self) -> ToShard {
-        let (mut enqueue, waited) =
-            (self.enqueue.clone(), self.since.map_or(0, |since| whole_seconds(since.elapsed())));
-        enqueue.publication.expiry = enqueue.publication.expiry.map(|expiry| expiry.saturating_sub(waited));
+        let mut enqueue = self.enqueue.clone();
+        if let Some(since) = self.since {
+            age(&mut enqueue.publication.expiry, since.elapsed());
+        }
         ToShard::Enqueue(enqueue)
     }
 }

@@ -217,7 +217,6 @@ impl Leader {
             };
             let acknowledge_at = current.acknowledge_at.filter(|_| !current.batch.is_due());
             let reports_end = current.shares.reports_end();
-            current.deliveries.advance(current.batch.time());
             let input = tokio::select! {
                 _ = leadership.changed() => continue,
                 Some(inbound) = self.inbound.recv() => Input::Inbound(inbound),

@@ -13,6 +13,7 @@ use std::time::Duration;
 use covey_core::capacity::Shrink as _;
 use covey_core::shard::{Publication, Qos0Receivers, Session, SessionId, ShardState};
 use covey_mqtt::budget::{Budget, Charge};
+use covey_mqtt::session::age;
 use covey_types::{InboxSeq, Knob, OwnerEpoch};
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::time::{Instant, timeout};
@@ -358,13 +359,11 @@ impl Leader {
 
     /// Like other QoS 0 messages, those whose link has ended are lost.
     fn send_held(&self, term: &mut Term, copies: impl IntoIterator<Item = HeldCopy>) {
-        for copy in copies {
-            let waited = u32::try_from(copy.since.elapsed().as_secs()).unwrap_or(u32::MAX);
-            let expiry = copy.expiry.map(|seconds| seconds.saturating_sub(waited));
-            if waited > 0 && expiry == Some(0) {
+        for mut copy in copies {
+            if age(&mut copy.expiry, copy.since.elapsed()) {
                 self.context.on_expired(1);
             } else {
-                self.send_qos0(term, &mut [copy.receiver], copy.retain, expiry, &copy.body);
+                self.send_qos0(term, &mut [copy.receiver], copy.retain, copy.expiry, &copy.body);
             }
         }
     }

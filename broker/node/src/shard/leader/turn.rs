@@ -60,6 +60,7 @@ impl Leader {
 
     /// Does one turn. Returns `false` if the term has to end.
     pub(super) fn take_turn(&mut self, term: &mut Term, input: Input) -> bool {
+        term.deliveries.advance(term.batch.time());
         let partner = self.partner_of(term, &input);
         if !std::iter::once(input).chain(partner).all(|input| self.on_input(term, input)) {
             return false;
