@@ -275,6 +275,10 @@ pub trait Session: Send + Sync + 'static {
     /// when this one has left.
     fn withhold(&self, packet_id: PacketId);
 
+    /// Completes an unsent delivery of a shared subscription if its message has gone to another member, as it does after
+    /// [`revoke`](Self::revoke). Returns whether it has done so.
+    fn drop_if_returned(&self, packet_id: PacketId) -> bool;
+
     /// Handles PUBREC from the client. Resolves once it is committed, and PUBREL may be sent; `false` if the packet id
     /// is unknown (0x92).
     fn received(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static;

@@ -192,6 +192,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let Delivery { packet_id, dup, is_shared, message, subscription_identifiers, since, room: _room } = delivery;
         let qos = message.qos;
         let begun = packet_id.filter(|_| dup && qos == QoS::ExactlyOnce);
+        // The rules may allow its topic although they no longer allow the filter of its share.
+        if self.checks_deliveries && is_shared && packet_id.is_some_and(|id| self.session.drop_if_returned(id)) {
+            return;
+        }
         if self.checks_deliveries && !self.principal.may_receive(&self.client_id, &message.topic) {
             self.context.observer().dropped_not_allowed(qos);
             if let Some(begun) = begun {

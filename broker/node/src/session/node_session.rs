@@ -279,7 +279,7 @@ impl Session for NodeSession {
 
     fn acknowledge_all(&self, packet_ids: &[PacketId]) {
         let local = &self.local;
-        self.context.acknowledge_shared(local, packet_ids);
+        let has_shared = self.context.acknowledge_shared(local, packet_ids);
         // Shares have packet ids of their own, which are unknown here.
         let mut state = local.state.lock();
         match &mut *state {
@@ -295,6 +295,9 @@ impl Session for NodeSession {
                 }
             }
             SessionState::Transient(transient) => {
+                if has_shared {
+                    transient.queue.note_progress();
+                }
                 // Under the lock, or a message that is queued now could overtake these.
                 local.send(transient.acknowledge(packet_ids));
                 drop(state);
@@ -310,6 +313,13 @@ impl Session for NodeSession {
             Some(message) => self.context.close_left_if_done(&self.local, &message.share),
             None => self.acknowledge(packet_id),
         }
+    }
+
+    fn drop_if_returned(&self, packet_id: PacketId) -> bool {
+        let returned = self.local.used_shares().and_then(|mut shares| shares.take_returned(packet_id));
+        let Some(message) = returned else { return false };
+        self.context.close_left_if_done(&self.local, &message.share);
+        true
     }
 
     fn received(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {

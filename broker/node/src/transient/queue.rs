@@ -156,6 +156,11 @@ impl Queue {
         size.is_some()
     }
 
+    /// Notes that the client has acknowledged a message of a shared subscription. Those of this queue may wait behind such messages.
+    pub(crate) fn note_progress(&mut self) {
+        self.has_progress = true;
+    }
+
     /// Returns whether a delivery with this packet id is unacknowledged.
     pub(crate) fn is_unacknowledged(&self, packet: PacketId) -> bool {
         self.unacknowledged.contains_key(&packet)

@@ -198,9 +198,34 @@ async fn a_transient_member_whose_connection_ends_before_its_unsuback_loses_its_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_subscription_is_revoked_loses_its_messages_at_once() {
     let cluster = TestCluster::formed(1).await;
-    let [first, mut second, _] = two_members(&cluster, 600).await;
+    let [mut first, mut second, _] = two_members(&cluster, 600).await;
+    let (_, unsent) = receive(&mut first).await;
+    assert!(!first.session.drop_if_returned(unsent));
     first.session.revoke(vec![filter(SHARE).filter]).await;
+    assert!(first.session.drop_if_returned(unsent));
     assert_eq!(receive(&mut second).await.0, "0");
+}
+
+/// A client handles its messages in order, so it acknowledges those of its own queue only after the jobs before them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transient_member_keeps_a_burst_while_it_acknowledges_jobs() {
+    let cluster = TestCluster::formed(1).await;
+    let (mut worker, publisher) = (cluster.connect(0, "worker", 0).await, cluster.connect(0, "publisher", 0).await);
+    worker.session.subscribe(vec![filter(SHARE), filter("events")]).await;
+    publish(&publisher.session, 0..20).await;
+    let mut jobs = Vec::new();
+    while jobs.len() < 20 {
+        jobs.push(receive(&mut worker).await.1);
+    }
+    (0..1200).for_each(|_| drop(publisher.session.publish(message("events", "x"), None)));
+    for job in jobs {
+        worker.session.acknowledge(job);
+        // The time for a job. All of them take longer than a client may stay without an acknowledgement.
+        tokio::time::sleep(Duration::from_millis(150)).await;
+    }
+    for _ in 0..1200 {
+        assert_eq!(take(&mut worker).await, "x");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -270,6 +270,22 @@ async fn a_queued_message_of_a_revoked_subscription_is_not_sent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_job_that_has_gone_to_another_member_is_not_sent() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    bench.rules.deny("$share/g/+");
+    bench.fake.set(|state| state.returned = vec![id(49_152)]);
+    // The connection learns of the new rules meanwhile.
+    client.expect_silence(SECOND).await;
+    for packet in [49_152, 49_153] {
+        let job = Delivery { is_shared: true, ..*delivery(QoS::AtLeastOnce, Some(packet), 0) };
+        bench.fake.tell(Event::Deliver(job.into())).await;
+    }
+    assert!(matches!(client.recv().await, Packet::Publish(job) if job.packet_id == Some(id(49_153))));
+    assert_eq!(bench.fake.calls(), []);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_filter_that_is_allowed_in_part_is_granted_and_what_is_denied_withheld() {
     for grants_in_part in [false, true] {
         let bench = Bench::with(Limits { grants_in_part, ..limits() });

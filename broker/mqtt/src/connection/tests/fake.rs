@@ -40,6 +40,8 @@ pub(super) struct State {
     pub(super) requests: Vec<ConnectRequest>,
     /// Calls of all sessions, in order.
     pub(super) calls: Vec<Call>,
+    /// Deliveries whose messages have gone to other members.
+    pub(super) returned: Vec<PacketId>,
     /// Whether replies wait for [`Fake::complete`].
     pub(super) hold: bool,
     /// Gates of the calls made while `hold` was set; `None` once completed.
@@ -82,6 +84,7 @@ impl Default for Fake {
         let state = State {
             requests: Vec::new(),
             calls: Vec::new(),
+            returned: Vec::new(),
             hold: false,
             held: Vec::new(),
             refuse: None,
@@ -254,6 +257,10 @@ impl Session for FakeSession {
 
     fn withhold(&self, packet_id: PacketId) {
         self.0.state.lock().calls.push(Call::Withhold(packet_id));
+    }
+
+    fn drop_if_returned(&self, packet_id: PacketId) -> bool {
+        self.0.state.lock().returned.contains(&packet_id)
     }
 
     fn received(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {

@@ -89,6 +89,8 @@ pub(super) struct SharedMessage {
     number: ShareId,
     /// Sequence number in its inbox.
     sequence: InboxSeq,
+    /// True once the leader was told to give it to another member.
+    is_returned: bool,
 }
 
 impl Shares {
@@ -195,8 +197,8 @@ impl Shares {
             if let Event::Deliver(delivery) = &mut event {
                 delivery.is_shared = true;
             }
-            let (share, number) = (self.hold(&messages.share), messages.number);
-            self.unacknowledged.insert(packet, SharedMessage { share, number, sequence: item.sequence });
+            let (share, number, sequence) = (self.hold(&messages.share), messages.number, item.sequence);
+            self.unacknowledged.insert(packet, SharedMessage { share, number, sequence, is_returned: false });
             events.push(event);
         }
         Ok((events, unreadable))
@@ -237,12 +239,25 @@ impl Shares {
         Some(message)
     }
 
+    /// Notes that the unacknowledged messages of a share go to other members.
+    fn note_returned(&mut self, share: &str) {
+        let Some((text, _)) = self.held.get_key_value(share) else { return };
+        for message in self.unacknowledged.values_mut() {
+            message.is_returned |= Arc::ptr_eq(&message.share, text);
+        }
+    }
+
+    /// Ends a delivery and returns its message, if that has gone to another member.
+    pub(super) fn take_returned(&mut self, packet: PacketId) -> Option<SharedMessage> {
+        if self.unacknowledged.get(&packet)?.is_returned { self.acknowledge(packet) } else { None }
+    }
+
     /// Returns whether the client has left a share, its leader has answered, and no message of it is unacknowledged.
     fn is_done_with(&self, share: &str) -> bool {
         self.left.get(share).is_some_and(|left| left.is_answered) && !self.held.contains_key(share)
     }
 
-    /// Does the same for a delivery that the client may not receive.
+    /// Ends a delivery that the client may not receive, and returns its message.
     pub(super) fn withhold(&mut self, packet: PacketId) -> Option<SharedMessage> {
         let message = self.acknowledge(packet)?;
         // A share stays joined until the session's own shard has committed the UNSUBSCRIBE.
@@ -290,6 +305,7 @@ impl SessionContext {
     pub(super) fn close_left(&self, local: &LocalSession, share: &str) {
         let Some(mut shares) = local.used_shares() else { return };
         if shares.forget_left(share) {
+            shares.note_returned(share);
             self.shard_client_of(share).close_member(share, &local.client, local.owner);
         }
     }
@@ -310,18 +326,20 @@ impl SessionContext {
         self.close_left_if_done(local, share);
     }
 
-    /// Tells the shards of shares that the client has acknowledged their messages. Ignores other packet ids.
-    pub(super) fn acknowledge_shared(&self, local: &LocalSession, packet_ids: &[PacketId]) {
+    /// Tells the shards of shares that the client has acknowledged their messages. Ignores other packet ids. Returns whether there was
+    /// such a message.
+    pub(super) fn acknowledge_shared(&self, local: &LocalSession, packet_ids: &[PacketId]) -> bool {
         // Locked until all are sent. An UNSUBSCRIBE could otherwise close the member first, and the leader would hand them out again.
-        let Some(mut shares) = local.used_shares() else { return };
+        let Some(mut shares) = local.used_shares() else { return false };
         let messages: Vec<_> = packet_ids.iter().filter_map(|packet| shares.acknowledge(*packet)).collect();
-        for SharedMessage { share, number, sequence } in &messages {
+        for SharedMessage { share, number, sequence, .. } in &messages {
             self.shard_client_of(share).acknowledge_shared(share, *number, &local.client, local.owner, *sequence);
         }
         drop(shares);
         for message in &messages {
             self.close_left_if_done(local, &message.share);
         }
+        !messages.is_empty()
     }
 }
 
