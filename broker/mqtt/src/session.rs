@@ -283,6 +283,10 @@ pub trait Session: Send + Sync + 'static {
     /// is unknown (0x92).
     fn received(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static;
 
+    /// Reports that the connection sends nothing more, and names the deliveries above QoS 0 that it has taken and not sent. Those
+    /// and all later ones can still expire, and get no DUP on the next connection. Called at most once, before [`end`](Self::end).
+    fn report_unsent(&self, packet_ids: &[PacketId]);
+
     /// Ends the connection's ownership. Called exactly once, also if the connection broke.
     ///
     /// Returns a future that resolves when the end is committed, if the order of the end and what the client does next matters:

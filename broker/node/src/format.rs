@@ -107,6 +107,8 @@ fn to_shard(samples: &mut Samples) {
     samples.add("ToShard.CloseMember", &close);
     samples.add("ToShard.Flushed", &ToShard::Flushed(flush()));
     samples.add("ToShard.Throttle", &ToShard::Throttle(true));
+    let unsent = ToShard::Unsent { client: "client".into(), owner: OwnerEpoch::new(1061), first: InboxSeq::new(1062) };
+    samples.add("ToShard.Unsent", &unsent);
 }
 
 fn from_shard(samples: &mut Samples) {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use bytes::{Bytes, BytesMut};
 use covey_codec::packet::{
-    Ack, ConnAck, Connect, Disconnect, Publish, Subscribe, SubscribeProperties, Subscription, SubscriptionOptions,
-    Will, WillProperties,
+    Ack, ConnAck, Connect, Disconnect, Publish, PublishProperties, Subscribe, SubscribeProperties, Subscription,
+    SubscriptionOptions, Will, WillProperties,
 };
 use covey_codec::{Decoder, MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode, encode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -31,6 +31,8 @@ pub struct Options {
     pub clean_start: bool,
     /// Largest packet that the client accepts, in bytes. Absent: any.
     pub max_packet_size: Option<u32>,
+    /// Receive Maximum. Absent: 65,535.
+    pub receive_maximum: Option<u16>,
     /// Loopback address from which it connects. Absent: the usual one.
     pub from: Option<Ipv4Addr>,
     /// Topic of a will that is delayed until the session ends.
@@ -63,6 +65,7 @@ impl Options {
             password: None,
             clean_start: true,
             max_packet_size: None,
+            receive_maximum: None,
             from: None,
             will: None,
         }
@@ -99,6 +102,7 @@ impl Client {
         connect.clean_start = options.clean_start;
         connect.keep_alive = 300;
         connect.properties.maximum_packet_size = options.max_packet_size;
+        connect.properties.receive_maximum = options.receive_maximum;
         connect.username = options.username.as_deref().map(text).transpose()?;
         connect.password = options.password.clone().map(Bytes::from);
         if let Some(topic) = options.will {
@@ -194,7 +198,15 @@ impl Client {
     /// # Errors
     /// Fails if no PUBACK comes. It is not known then whether the message was stored.
     pub async fn publish(&mut self, topic: &str, payload: &str) -> Result<ReasonCode> {
-        self.publish_with(topic, payload, false).await
+        self.publish_with(topic, payload, false, None).await
+    }
+
+    /// Publishes at QoS 1 with a Message Expiry Interval in seconds, and returns the reason code of the PUBACK.
+    ///
+    /// # Errors
+    /// Fails if no PUBACK comes. It is not known then whether the message was stored.
+    pub async fn publish_expiring(&mut self, topic: &str, payload: &str, seconds: u32) -> Result<ReasonCode> {
+        self.publish_with(topic, payload, false, Some(seconds)).await
     }
 
     /// Publishes a retained message at QoS 1 and returns the reason code of the PUBACK. An empty payload deletes it.
@@ -202,10 +214,16 @@ impl Client {
     /// # Errors
     /// Fails if no PUBACK comes. It is not known then whether the message was stored.
     pub async fn retain(&mut self, topic: &str, payload: &str) -> Result<ReasonCode> {
-        self.publish_with(topic, payload, true).await
+        self.publish_with(topic, payload, true, None).await
     }
 
-    async fn publish_with(&mut self, topic: &str, payload: &str, retain: bool) -> Result<ReasonCode> {
+    async fn publish_with(
+        &mut self,
+        topic: &str,
+        payload: &str,
+        retain: bool,
+        expiry: Option<u32>,
+    ) -> Result<ReasonCode> {
         let packet_id = self.id()?;
         let publish = Publish {
             qos: QoS::AtLeastOnce,
@@ -213,6 +231,7 @@ impl Client {
             topic: text(topic)?,
             packet_id: Some(packet_id),
             payload: Bytes::copy_from_slice(payload.as_bytes()),
+            properties: PublishProperties { message_expiry_interval: expiry, ..PublishProperties::default() },
             ..Publish::default()
         };
         self.send(&Packet::Publish(publish)).await?;

@@ -131,6 +131,15 @@ impl Deliveries {
         Some(next)
     }
 
+    /// Takes the deliveries that were kept, oldest first.
+    pub(super) fn take_waiting(&mut self) -> impl Iterator<Item = Box<Delivery>> + use<> {
+        self.held_qos0 = 0;
+        std::mem::take(&mut self.waiting).into_iter().filter_map(|outgoing| match outgoing {
+            Outgoing::Delivery(delivery) => Some(delivery),
+            Outgoing::Flush(_) => None,
+        })
+    }
+
     /// Returns whether a QoS 0 message waits for an acknowledgement of the client.
     pub(super) fn holds_qos0(&self) -> bool {
         self.held_qos0 > 0

@@ -260,6 +260,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
         // Frees its seat before the client learns of the end.
         self.pace = None;
+        self.report_unsent();
         let _span = self.enter_span();
         let Self { context, version, session, mut output, slot, .. } = self;
         // A client that has sent DISCONNECT may wait for the close and then connect to another node, which must find its will

@@ -176,6 +176,18 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         }
     }
 
+    /// Drops the deliveries that wait at the end of the connection, and names them to the session.
+    pub(super) fn report_unsent(&mut self) {
+        let (waiting, count) = (self.deliveries.take_waiting(), self.events.waiting());
+        let queued = (0..count).filter_map(|_| match self.events.try_recv()? {
+            Event::Deliver(delivery) => Some(delivery),
+            _ => None,
+        });
+        // One at QoS 0 may have been overtaken by others.
+        let ordered = waiting.chain(queued).filter(|delivery| delivery.message.qos > QoS::AtMostOnce);
+        self.session.report_unsent(&ordered.filter_map(|delivery| delivery.packet_id).collect::<Vec<_>>());
+    }
+
     /// Counts the bytes that the stream has taken since the last call.
     pub(super) fn note_written(&mut self) {
         let bytes = self.output.take_sent();

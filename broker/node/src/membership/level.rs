@@ -38,7 +38,7 @@ struct Known {
 
 impl FormatLevel {
     /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-    pub(crate) const OWN: u32 = Self::QOS0_TO_MANY;
+    pub(crate) const OWN: u32 = Self::UNSENT;
     /// Retained writes have exactly-once keys.
     pub(crate) const RETAINED_KEYS: u32 = 1;
     /// Shards apply `Operation::DropExpired`.
@@ -69,6 +69,8 @@ impl FormatLevel {
     pub(crate) const HINTS: u32 = 17;
     /// Nodes read `FromShard::Qos0ToMany`.
     pub(crate) const QOS0_TO_MANY: u32 = 18;
+    /// Leaders read `ToShard::Unsent`.
+    pub(crate) const UNSENT: u32 = 19;
 
     /// Checks that this version knows a level.
     ///

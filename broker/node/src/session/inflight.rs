@@ -79,6 +79,12 @@ impl Inflight {
         self.unacknowledged.remove(&packet)
     }
 
+    /// Returns the sequence number from which on the connection has sent no PUBLISH above QoS 0. It sends those in order, and has not
+    /// sent the `unsent` ones.
+    pub(super) fn first_unsent(&self, unsent: &[PacketId]) -> InboxSeq {
+        unsent.iter().filter_map(|packet| self.sequence(*packet)).chain(self.next).min().unwrap_or(InboxSeq::FIRST)
+    }
+
     /// Returns the sequence number of an unacknowledged delivery.
     pub(super) fn sequence(&self, packet: PacketId) -> Option<InboxSeq> {
         self.unacknowledged.get(&packet).copied()
@@ -135,6 +141,18 @@ pub(super) mod tests {
         let (events, again) = durable.take(vec![item(5), item(6), item(7)]);
         assert_eq!(events.len(), 1, "only 7 is new");
         assert_eq!(again, [InboxSeq::new(5)], "5 was acknowledged, which the new leader does not know");
+    }
+
+    #[test]
+    fn what_the_connection_does_not_name_as_unsent_counts_as_sent() {
+        let mut durable = Inflight::default();
+        assert_eq!(durable.first_unsent(&[]), InboxSeq::FIRST);
+        durable.take(vec![item(5), item(6), item(7)]);
+        let (of_a_share, [six, seven]) =
+            (PacketId::new(49_152).unwrap(), [6, 7].map(|number| packet_of(number).unwrap()));
+        assert_eq!(durable.first_unsent(&[of_a_share, six, seven]), InboxSeq::new(6));
+        durable.acknowledge(seven);
+        assert_eq!(durable.first_unsent(&[of_a_share]), InboxSeq::new(8));
     }
 
     #[test]

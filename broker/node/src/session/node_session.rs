@@ -337,6 +337,16 @@ impl Session for NodeSession {
         }
     }
 
+    fn report_unsent(&self, packet_ids: &[PacketId]) {
+        let first = match &*self.local.state.lock() {
+            SessionState::Durable(inflight) => inflight.first_unsent(packet_ids),
+            SessionState::Transient(_) => return,
+        };
+        if self.context.format_level.is_at_least(FormatLevel::UNSENT) {
+            self.shard().report_unsent(&self.local.client, self.local.owner, first);
+        }
+    }
+
     fn end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>> {
         let local = &self.local;
         self.shard().let_go(&local.client, local.owner);

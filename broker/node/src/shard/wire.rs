@@ -52,6 +52,9 @@ pub(crate) enum ToShard {
     /// With `true` the node reports that it is short of memory, and the leader pauses receivers earlier. Sent at each change; a new
     /// link is not throttled.
     Throttle(bool),
+    /// The connection ends, and has sent its client no PUBLISH above QoS 0 from this sequence number on. Sent once and not
+    /// answered. Without it, all that the leader has delivered counts as sent.
+    Unsent { client: Box<str>, owner: OwnerEpoch, first: InboxSeq },
 }
 
 impl ToShard {

@@ -171,12 +171,19 @@ async fn serve(
             }
         }
     }
+    session.report_unsent(&iter::from_fn(|| events.try_recv()).filter_map(ordered_packet).collect::<Vec<_>>());
     let ended = session.end(Ended { drop_will, expiry: None });
     // As in a broker, these are gone before the wait for the end.
     drop((session, events, publishes, others));
     if let Some(ended) = ended.filter(|_| drop_will) {
         say_goodbye(&sessions, id, ended, &out).await;
     }
+}
+
+/// Returns the packet id of a delivery above QoS 0.
+fn ordered_packet(event: session::Event) -> Option<PacketId> {
+    let session::Event::Deliver(delivery) = event else { return None };
+    delivery.packet_id.filter(|_| delivery.message.qos > QoS::AtMostOnce)
 }
 
 /// Records [`Event::Lapsed`] when it is dropped, which a crash does too.

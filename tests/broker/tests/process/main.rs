@@ -33,6 +33,7 @@ mod start_order;
 mod storm;
 mod tokens;
 mod two_processes;
+mod unsent;
 mod users;
 
 use std::path::{Path, PathBuf};

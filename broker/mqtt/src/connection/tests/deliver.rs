@@ -197,6 +197,23 @@ async fn no_more_is_sent_than_the_client_can_receive_3_3_4_9() {
     client.expect_silence(SECOND).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_ends_names_the_deliveries_that_it_has_not_sent() {
+    let bench = Bench::new();
+    let mut request = connect(V5);
+    request.properties.receive_maximum = Some(1);
+    let mut client = bench.connect_with(request).await;
+    let deliver = |qos, packet| Event::Deliver(delivery(qos, Some(packet), 0));
+    let (one, two) = (QoS::AtLeastOnce, QoS::ExactlyOnce);
+    let close = Event::Close(Close::Fenced);
+    for event in [deliver(one, 1), deliver(two, 2), close, deliver(QoS::AtMostOnce, 3), deliver(one, 4)] {
+        bench.fake.tell(event).await;
+    }
+    assert!(matches!(client.recv().await, Packet::Publish(_)));
+    assert!(matches!(client.recv().await, Packet::Disconnect(_)));
+    assert_eq!(bench.fake.set(|state| state.unsent.clone()), [id(2), id(4)]);
+}
+
 /// The job of a share has the client's only place, so the retained copy waits.
 #[tokio::test(start_paused = true)]
 async fn the_newest_live_copy_at_qos_0_follows_a_retained_copy_that_waits_for_the_receive_maximum() {

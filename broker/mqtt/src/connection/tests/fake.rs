@@ -40,6 +40,8 @@ pub(super) struct State {
     pub(super) requests: Vec<ConnectRequest>,
     /// Calls of all sessions, in order.
     pub(super) calls: Vec<Call>,
+    /// Deliveries that connections have reported as unsent.
+    pub(super) unsent: Vec<PacketId>,
     /// Deliveries whose messages have gone to other members.
     pub(super) returned: Vec<PacketId>,
     /// Whether replies wait for [`Fake::complete`].
@@ -84,6 +86,7 @@ impl Default for Fake {
         let state = State {
             requests: Vec::new(),
             calls: Vec::new(),
+            unsent: Vec::new(),
             returned: Vec::new(),
             hold: false,
             held: Vec::new(),
@@ -266,6 +269,10 @@ impl Session for FakeSession {
     fn received(&self, packet_id: PacketId) -> impl Future<Output = bool> + Send + 'static {
         let known = self.0.state.lock().known;
         self.0.answer(Call::Received(packet_id), known)
+    }
+
+    fn report_unsent(&self, packet_ids: &[PacketId]) {
+        self.0.state.lock().unsent.extend(packet_ids);
     }
 
     fn end(&self, ended: Ended) -> Option<BoxFuture<'static, ()>> {

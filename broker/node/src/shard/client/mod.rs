@@ -337,6 +337,11 @@ impl ShardClient {
         self.state.lock().send(|| acknowledgement.into());
     }
 
+    /// Tells the leader, once, from which message on a connection that ends has sent nothing.
+    pub(crate) fn report_unsent(&self, client: &str, owner: OwnerEpoch, first: InboxSeq) {
+        self.state.lock().send(|| ToShard::Unsent { client: client.into(), owner, first });
+    }
+
     /// Registers a session that a connection of this node holds; every leader is told. Returns `false` if a later connection
     /// has taken the session over.
     pub(crate) fn hold(&self, held: HeldSession) -> bool {

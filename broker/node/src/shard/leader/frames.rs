@@ -50,6 +50,9 @@ impl Leader {
             ToShard::Acknowledge { client, owner, sequences } => {
                 self.on_acknowledge(term, Acknowledgement { client, owner, sequences });
             }
+            ToShard::Unsent { client, owner, first } => {
+                term.deliveries.take_back(&client, owner, first, &self.replica.state.lock());
+            }
             ToShard::Flushed(flush) => self.on_flushed(term, &flush),
             ToShard::Throttle(is_on) => {
                 if let Some(state) = term.links.get(&link) {

@@ -73,7 +73,19 @@ impl SentMessages {
 
     /// Returns whether this leader has noted the message as sent to the session.
     fn has_sent(&self, id: SessionId, sequence: InboxSeq) -> bool {
-        self.ends.get(&id).is_some_and(|end| sequence < *end)
+        sequence < self.end(id)
+    }
+
+    /// Returns the sequence number behind the last message that this leader has noted as sent to the session.
+    pub(super) fn end(&self, id: SessionId) -> InboxSeq {
+        self.ends.get(&id).copied().unwrap_or(InboxSeq::FIRST)
+    }
+
+    /// Notes that no connection of the session was sent the messages from `first` on in this term.
+    pub(super) fn take_back(&mut self, id: SessionId, first: InboxSeq) {
+        if let Some(end) = self.ends.get_mut(&id) {
+            *end = first.min(*end);
+        }
     }
 
     /// Notes that the session was sent the messages below `end`.

@@ -199,7 +199,7 @@ async fn every_alert_fires_and_clears_on_running_brokers() -> Result<()> {
     let tester = Tester::new(&local)?;
     let clients = Box::pin(faults::by_clients(&tester, &watch));
     tokio::try_join!(clients, Box::pin(machine::by_machine(&machine, &local, &watch)))?;
-    faults::by_faults(&tester, &watch).await?;
+    Box::pin(faults::by_faults(&tester, &watch)).await?;
     let mut still = watch.now().unmoved;
     still.retain(|name| !STILL.iter().any(|(known, _)| name == known));
     assert_eq!(still, BTreeSet::new(), "metrics without any value but zero");

@@ -40,6 +40,10 @@ struct Outgoing {
     window: Room,
     /// Sequence number from which the next delivery is taken.
     next: InboxSeq,
+    /// Sequence number behind the last message that was sent before these deliveries began, to another connection or over another link.
+    earlier_end: InboxSeq,
+    /// Sequence number behind the last message for which a PUBREL has to be resent.
+    pubrel_end: InboxSeq,
     /// Deliveries that count in the window.
     unacknowledged: Unacknowledged,
     /// QoS 2 messages that were delivered as if a former leader or link had sent them. At most [`MAX_WINDOW`] can have begun.
@@ -53,10 +57,16 @@ struct Outgoing {
 }
 
 impl Outgoing {
+    /// Returns the window for the next delivery. A PUBREL must not wait for the Receive Maximum ([MQTT-3.3.4-10]), so the connection
+    /// gets the publishes before it at once, and holds them back itself.
+    fn next_window(&self) -> Room {
+        if self.next < self.pubrel_end { Room { messages: MAX_WINDOW.into(), ..self.window } } else { self.window }
+    }
+
     /// Returns whether the window has room for a delivery of this message.
     fn has_room(&self, sequence: InboxSeq, session: &Session) -> bool {
         // Packet ids repeat after `PACKET_IDS` sequence numbers. A new leader would send the head again under its id.
-        self.unacknowledged.has_room(self.window) && sequence.since(session.inbox.head()) < PACKET_IDS.get()
+        self.unacknowledged.has_room(self.next_window()) && sequence.since(session.inbox.head()) < PACKET_IDS.get()
     }
 
     /// Notes that it waits for another attempt. Returns `false` if it did so before.
@@ -164,6 +174,8 @@ impl Deliveries {
                         bytes: MAX_UNACKNOWLEDGED_BYTES.get(),
                     },
                     next: session.inbox.head(),
+                    earlier_end: self.sent.end(id),
+                    pubrel_end: pubrel_end(session),
                     unacknowledged: Unacknowledged::new(pool.clone()),
                     inherited: 0,
                     unreceived: Vec::new(),
@@ -186,10 +198,24 @@ impl Deliveries {
 
     /// Sends nothing more to an owner whose connection has ended, before that is committed: it would count as sent.
     pub(super) fn stop(&mut self, client: &str, owner: OwnerEpoch, state: &ShardState) {
-        let outgoing = state.session_of(client).and_then(|(id, _)| self.sessions.get_mut(&id));
-        if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.owner == owner) {
+        if let Some((_, outgoing)) = self.of_owner(client, owner, state) {
             outgoing.window = Room::default();
         }
+    }
+
+    /// Stops the deliveries to an owner, and no longer counts those from `first` on as sent: its connection has ended before it could send
+    /// them (docs/adr/0086-unsent-deliveries.md).
+    pub(super) fn take_back(&mut self, client: &str, owner: OwnerEpoch, first: InboxSeq, state: &ShardState) {
+        let Some((id, outgoing)) = self.of_owner(client, owner, state) else { return };
+        outgoing.window = Room::default();
+        let first = first.max(outgoing.earlier_end);
+        self.sent.take_back(id, first);
+    }
+
+    /// Returns the session of a client and its deliveries, if those go to this owner.
+    fn of_owner(&mut self, client: &str, owner: OwnerEpoch, state: &ShardState) -> Option<(SessionId, &mut Outgoing)> {
+        let (id, _) = state.session_of(client)?;
+        Some((id, self.sessions.get_mut(&id).filter(|outgoing| outgoing.owner == owner)?))
     }
 
     /// Stops all deliveries over a link that has ended.
@@ -233,7 +259,7 @@ impl Deliveries {
                 self.postponed.extend(outgoing.postpone().then_some(id));
                 return None;
             }
-            let room = outgoing.unacknowledged.room(outgoing.window, planned);
+            let room = outgoing.unacknowledged.room(outgoing.next_window(), planned);
             Some((session.inbox.from(outgoing.next).map(|(_, slot)| slot), room))
         })
     }
@@ -371,6 +397,13 @@ impl Deliveries {
         self.sent.note(id, outgoing.next, state);
         outgoing.frames(id, items, needs_flush)
     }
+}
+
+/// Returns the sequence number behind the last message of a full window whose PUBREC is committed.
+fn pubrel_end(session: &Session) -> InboxSeq {
+    let (head, sent_end) = (session.inbox.head(), session.profile.dup_below);
+    let window = session.inbox.from(head).take(MAX_WINDOW.into()).take_while(|(sequence, _)| *sequence < sent_end);
+    window.filter(|(_, slot)| slot.received).last().map_or(head, |(sequence, _)| sequence.next())
 }
 
 /// Merges sorted numbers into inclusive ranges.

@@ -168,6 +168,38 @@ fn what_was_sent_is_sent_again_also_if_it_has_expired_4_4_0_1() {
 }
 
 #[test]
+fn what_a_connection_has_not_sent_gets_no_dup_unless_an_earlier_one_has_sent_it() {
+    let mut world = World::new(9);
+    let take_back =
+        |world: &mut World, owner, first| world.deliveries.take_back("c", owner, InboxSeq::new(first), &world.state);
+    let (former, _) = (world.owner, world.publish(3, None));
+    take_back(&mut world, former, 1);
+    assert_eq!(world.publish(1, None), []);
+    assert_eq!(flags(&world.connect(2)), [(0, true), (1, false)]);
+    take_back(&mut world, former, 0);
+    assert_eq!(flags(&world.connect(3)), [(0, true), (1, true), (2, false)], "a late report changes nothing");
+    let owner = world.owner;
+    take_back(&mut world, owner, 0);
+    assert_eq!(flags(&world.connect(3)), [(0, true), (1, true), (2, false)]);
+}
+
+#[test]
+fn a_pubrel_does_not_wait_for_a_lower_receive_maximum_3_3_4_10() {
+    let mut world = World::new(9);
+    world.publish(2, None);
+    world.qos = QoS::ExactlyOnce;
+    let received = world.publish(2, None)[0].sequence;
+    world.apply(Operation::Pubrec { client: "c".into(), owner: world.owner, sequence: received });
+    let resent = world.connect(1);
+    assert_eq!(flags(&resent), [(0, true), (1, true), (2, true)], "the connection holds the second PUBLISH back");
+    assert_eq!(resent[2].body, None);
+    assert_eq!(world.acknowledge(&resent[..2]), []);
+    assert_eq!(flags(&world.acknowledge(&resent[2..])), [(3, true)]);
+    world.restart(1);
+    assert_eq!(flags(&world.load().1), flags(&resent), "the same with bodies from the disk");
+}
+
+#[test]
 fn a_long_run_of_expired_messages_is_skipped_over_several_turns() {
     let mut world = World::new(1);
     let first = world.publish(1 + EXPIRED_BUDGET.get() + 10, Some(10));
