@@ -59,22 +59,22 @@ impl Template {
         Ok(Self::Levels(levels))
     }
 
-    /// Replaces the placeholders. If a name is not usable as a level, an allow rule matches nothing and a deny rule
-    /// matches as it would for every name, so that no choice of a name evades it.
+    /// Replaces the placeholders. If a name is not usable as a level, an allow rule matches nothing. In a deny rule its
+    /// placeholders become `+`, so that no choice of a name evades the rule.
     pub(super) fn fill<'a>(&'a self, identity: Identity<'_>, effect: Effect) -> Filled<'a> {
         let levels = match self {
             Self::Plain(filter) => return Filled::Filter(Cow::Borrowed(filter)),
             Self::Levels(levels) => levels,
         };
-        let filled = join(levels, |level| level.name(identity).filter(|name| is_one_level(name, effect)));
-        let literal = filled.and_then(|text| text.parse().ok());
-        match (literal, effect) {
-            (Some(filter), _) => Filled::Filter(Cow::Owned(filter)),
-            (None, Effect::Allow) => Filled::Nothing,
-            (None, Effect::Deny) => match join(levels, |_| Some("+")).and_then(|text| text.parse().ok()) {
-                Some(filter) => Filled::Filter(Cow::Owned(filter)),
-                None => Filled::Everything,
-            },
+        let usable = |level: &Level| level.name(identity).filter(|name| is_one_level(name, effect));
+        let filter = |text: Option<String>| Some(Filled::Filter(Cow::Owned(text?.parse().ok()?)));
+        match effect {
+            Effect::Allow => filter(join(levels, usable)).unwrap_or(Filled::Nothing),
+            // A usable name stays, because a leading `+` does not match a name that begins with `$`.
+            Effect::Deny => filter(join(levels, |level| usable(level).or(Some("+"))))
+                // The names make the filter too long.
+                .or_else(|| filter(join(levels, |_| Some("+"))))
+                .unwrap_or(Filled::Everything),
         }
     }
 }

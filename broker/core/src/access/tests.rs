@@ -109,7 +109,8 @@ fn fill<'a>(topic: &'a str, effect: Effect, who: Identity<'a>) -> Option<Vec<&'a
         _ => None,
     };
     let is_filled = topic.split('/').filter_map(name).all(is_level);
-    let filled = topic.split('/').map(|level| name(level).map_or(level, |name| if is_filled { name } else { "+" }));
+    let filled =
+        topic.split('/').map(|level| name(level).map_or(level, |name| if is_level(name) { name } else { "+" }));
     (is_filled || effect == Effect::Deny).then(|| filled.collect())
 }
 
@@ -182,4 +183,20 @@ proptest! {
         prop_assert_eq!(compiled.decide_subscribe(who, &filter, qos), naive.subscribe(&topics, qos));
         prop_assert_eq!(compiled.may_subscribe_in_part(who, &filter, qos), naive.subscribe_in_part(&topics, qos));
     }
+}
+
+#[test]
+fn a_client_id_that_is_no_level_does_not_escape_a_deny_below_a_user_name_with_a_dollar() {
+    let (allowed, denied) = (["$x/#".to_owned()], ["{username}/{clientId}".to_owned()]);
+    let rule = |effect, topics| RuleParts {
+        effect,
+        actions: ACTIONS[0],
+        topics,
+        max_qos: None,
+        retain: None,
+        on_denial: None,
+    };
+    let rules = Rules::compile([rule(Effect::Allow, &allowed), rule(Effect::Deny, &denied)]).unwrap();
+    let (who, topic) = (Identity { username: "$x", client_id: "a/b" }, "$x/a".parse::<Name>().unwrap());
+    assert_eq!(rules.decide_publish(who, &topic, QoS::AtMostOnce, false), Decision::Denied(1));
 }
