@@ -11,15 +11,14 @@ use super::Limits;
 /// Name of the User Property with the number of messages that the full queue of a session did not take.
 const MISSED_MESSAGES: &str = "missed-messages";
 
-/// Returns the successful CONNACK and the effective keep alive in seconds; 0 is off.
+/// Returns the successful CONNACK of a new session and the effective keep alive in seconds; 0 is off.
 pub(super) fn connack(
     connect: &Connect,
     assigned: Option<&MqttStr>,
-    session_present: bool,
     expiry: Duration,
     limits: &Limits,
 ) -> (ConnAck, u16) {
-    let mut connack = ConnAck::new(session_present, ReasonCode::Success);
+    let mut connack = ConnAck::new(false, ReasonCode::Success);
     if connect.protocol_version == ProtocolVersion::V311 {
         return (connack, connect.keep_alive);
     }

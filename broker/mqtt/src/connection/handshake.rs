@@ -34,6 +34,7 @@ use crate::session::{ConnectRequest, Message, Sessions};
 const CLIENT_ID_MAX: usize = 1024;
 /// Most bytes of the name of a user that is admitted. Each connection holds the name, and so does each replica of its session.
 const USER_NAME_MAX: usize = 1024;
+const CONNACK_TOO_LARGE: &str = "connack exceeds the client's maximum packet size";
 
 /// Reads CONNECT, admits the client and queues CONNACK.
 ///
@@ -111,7 +112,7 @@ fn open<N: Sessions, G: Guard>(
     input.open();
     let Admitted { parts, connack } = admitted;
     let Some(packet) = output.push_or_shorten(Packet::ConnAck(Box::new(connack))) else {
-        let refusal = Refusal::silent(Rejected::BadProtocol, "connack exceeds the client's maximum packet size");
+        let refusal = Refusal::silent(Rejected::BadProtocol, CONNACK_TOO_LARGE);
         return Err(Box::new(RefusedClient { refusal, output }));
     };
     context.observer.sent(&packet);
@@ -189,7 +190,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     mut handshake: Handshake<'_, IO>,
     context: &Arc<Context<N, G>>,
 ) -> Result<Admitted<N, G>, Refusal> {
-    let (version, limits, peer) = (connect.protocol_version, &context.limits, handshake.arrival.address);
+    let (version, limits, arrival) = (connect.protocol_version, &context.limits, handshake.arrival);
     let refused = |code, detail: &'static str| Refusal::answered(code, version, detail);
     if !context.sessions.is_serving() {
         return Err(refused(ReasonCode::ServerUnavailable, "node does not serve clients now"));
@@ -201,13 +202,15 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     tracing::Span::current().record("client_id", tracing::field::display(for_log(&client_id)));
     // Subscribed before the rules are read, so that no change of them is missed.
     let revision = context.guard.revision();
-    let arrival = handshake.arrival;
     let login = unless_evicted(handshake.authenticate(connect, &client_id, context), arrival);
     let (principal, last_data) = unless_drained(login, version, &context.drain).await?;
     let (slot, admitted_under) = (take_slot()?, *revision.borrow());
     let principal = refreshed(principal, &revision, &client_id, &*context.guard, version)?;
     let (will, seat) = check_user(connect, &*principal, &client_id, context)?;
     let (expiry, accepts) = (session_expiry(connect, assigned, limits), Accepts::of(connect));
+    let (mut connack, keep_alive) = connack(connect, assigned.then_some(&client_id), expiry, limits);
+    connack.properties.authentication_data = last_data;
+    check_size(&connack, handshake.output, version)?;
     let request = ConnectRequest {
         client_id: client_id.clone(),
         assigned,
@@ -221,10 +224,9 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         access_revision: principal.is_in_document().then_some(admitted_under),
     };
     let connected = context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
+    let (present, peer) = (connected.session_present && !connect.clean_start, arrival.address);
     count_connection(context, principal.name(), (!assigned).then_some(&client_id), peer, connected.filters.len());
-    let present = connected.session_present && !connect.clean_start;
-    let (mut connack, keep_alive) = connack(connect, assigned.then_some(&client_id), present, expiry, limits);
-    connack.properties.authentication_data = last_data;
+    connack.session_present = present;
     connack.properties.user_properties.extend(missed_messages(connected.missed));
     connack.properties.response_information = response_information(connect, principal.name(), &client_id, limits);
     let (session, events, filters) = (Owned::new(connected.session), connected.events, connected.filters);
@@ -239,7 +241,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         will,
         client_id,
         peer,
-        login: Login::of(connect, handshake.arrival),
+        login: Login::of(connect, arrival),
         version,
         principal,
         revision,
@@ -248,6 +250,15 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
         accepts,
     };
     Ok(Admitted { parts, connack })
+}
+
+/// Checks that the client accepts a CONNACK of this size ([MQTT-3.1.2-24]). The check precedes the opening of the session, because a
+/// refused client must take over no session and leave no will.
+fn check_size(connack: &ConnAck, output: &Output, version: ProtocolVersion) -> Result<(), Refusal> {
+    if output.accepts(&Packet::ConnAck(Box::new(connack.clone()))) {
+        return Ok(());
+    }
+    Err(Refusal::answered(ReasonCode::PacketTooLarge, version, CONNACK_TOO_LARGE))
 }
 
 /// Counts a client whose session is open: towards flapping if it has `chosen` its id, and with the filters of a resumed session in the rates.

@@ -255,6 +255,11 @@ impl Output {
         }
     }
 
+    /// Returns whether [`Output::push`] would queue the packet.
+    pub(super) fn accepts(&self, packet: &Packet) -> bool {
+        packet.encoded_len(self.version).is_ok_and(|size| size <= self.limit as usize)
+    }
+
     /// Queues one packet.
     ///
     /// # Errors

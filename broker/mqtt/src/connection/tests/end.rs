@@ -241,11 +241,11 @@ async fn an_answer_over_the_clients_maximum_packet_size_is_never_sent_3_1_2_24()
     let bench = Bench::new();
     let mut hello = connect(V5);
     hello.properties.maximum_packet_size = Some(10);
-    let mut client = bench.socket(V5);
-    client.send(Packet::Connect(Box::new(hello))).await;
+    let (mut client, answer) = bench.try_connect(hello).await;
+    assert_eq!(answer.reason, ReasonCode::PacketTooLarge);
     client.expect_close().await;
     assert_eq!(bench.counts.all(), [Count::Rejected(Rejected::BadProtocol)]);
-    assert_eq!(bench.fake.ended(), [WILL_STAYS]);
+    assert_eq!(bench.fake.ended(), [], "a refused client takes over no session, and has no will");
 }
 
 #[tokio::test(start_paused = true)]
