@@ -21,6 +21,8 @@ const V5: ProtocolVersion = ProtocolVersion::V5;
 const ANSWER: Duration = Duration::from_secs(10);
 /// Time to wait until a broker is available. On a busy machine a broker may lose its lease for a moment.
 const AVAILABLE: Duration = Duration::from_secs(20);
+/// Largest packet that the client reads: the largest that a broker accepts.
+const PACKET_BYTES: usize = 16 << 20;
 
 /// Parameters of a connection.
 #[derive(Clone)]
@@ -96,7 +98,7 @@ impl Client {
         }
         let stream = tokio::time::timeout(ANSWER, socket.connect(address)).await??;
         stream.set_nodelay(true)?;
-        let decoder = Decoder::client(V5, 1 << 20);
+        let decoder = Decoder::client(V5, PACKET_BYTES);
         let mut client = Self { stream, decoder, buffer: BytesMut::new(), messages: VecDeque::new(), next_id: 1 };
         let mut connect = Connect::new(V5, text(&options.client_id)?);
         connect.clean_start = options.clean_start;

@@ -18,6 +18,7 @@ mod http_users;
 mod idle;
 mod import;
 mod ipv6;
+mod largest;
 mod limits;
 mod listeners;
 mod logging;
