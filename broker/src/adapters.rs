@@ -97,6 +97,10 @@ impl connection::Principal for Principal {
         Self::is_in_document(self)
     }
 
+    fn own_bytes(&self) -> usize {
+        Self::own_bytes(self)
+    }
+
     fn quotas(&self) -> Option<Quotas> {
         self.entry().quotas
     }

@@ -200,13 +200,14 @@ impl Watermark {
             log_limited!(WARN, "failed to read `sock` in memory.stat of the cgroup: the watermark counts no sockets");
         }
         let census = self.clients.eviction().census();
+        let outside_budget = census.tls_bytes + census.rule_bytes;
         Memory {
             // The budget of the connections is an eighth of the limit.
             limit: self.node.config().mqtt.max_buffered_bytes.saturating_mul(8),
             anonymous: anonymous_bytes().unwrap_or(0),
             reserved: census.reserved_bytes as u64,
             sockets: sockets.unwrap_or(0),
-            buffers: (self.node.buffered_bytes().saturating_sub(census.reserved_bytes) + census.tls_bytes) as u64,
+            buffers: (self.node.buffered_bytes().saturating_sub(census.reserved_bytes) + outside_budget) as u64,
             clients: census.clients as u64,
         }
     }

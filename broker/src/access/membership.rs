@@ -38,6 +38,11 @@ impl Membership {
         }
         Ok(Some(Self { groups, denies: list::denies(acl, client.username, client.client_id)? }))
     }
+
+    /// Returns an estimate of the bytes that it takes on the heap.
+    pub(super) fn bytes(&self) -> usize {
+        self.groups.iter().map(|name| size_of_val(name) + name.len()).sum::<usize>() + self.denies.bytes()
+    }
 }
 
 /// Returns the groups in a claim: a name, or a list of names. None is left out, because its rules could deny something.

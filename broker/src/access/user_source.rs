@@ -123,16 +123,20 @@ pub(super) struct Grant {
     ends: Option<Instant>,
     /// `None` if the client is in no group.
     pub(super) membership: Option<Membership>,
+    /// Bytes of memory that the end of its connection frees; 0 if its source keeps it.
+    pub(super) own_bytes: usize,
 }
 
 impl Grant {
+    /// Returns a grant that its source keeps up to date. The source must bound the bytes of such grants.
     pub(super) fn new(rules: Rules) -> Arc<Self> {
-        Self::until(rules, None, None)
+        Arc::new(Self { rules: ArcSwapOption::from_pointee(rules), ends: None, membership: None, own_bytes: 0 })
     }
 
-    /// Returns a grant that ends by itself.
+    /// Returns a grant that belongs to one login and ends by itself.
     pub(super) fn until(rules: Rules, ends: Option<Instant>, membership: Option<Membership>) -> Arc<Self> {
-        Arc::new(Self { rules: ArcSwapOption::from_pointee(rules), ends, membership })
+        let own_bytes = rules.bytes() + membership.as_ref().map_or(0, Membership::bytes);
+        Arc::new(Self { rules: ArcSwapOption::from_pointee(rules), ends, membership, own_bytes })
     }
 
     /// Returns the moment of a Unix time in seconds, for [`until`](Self::until); `None` if it is too far away for the clock.

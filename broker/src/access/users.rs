@@ -251,6 +251,11 @@ impl Principal {
         self.granted.as_ref().map_or(self.token_ends, |granted| granted.grant.ends())
     }
 
+    /// Returns an estimate of the bytes of the rules and groups that only this login holds.
+    pub fn own_bytes(&self) -> usize {
+        self.granted.as_ref().map_or(0, |granted| granted.grant.own_bytes)
+    }
+
     /// Returns the user name.
     pub fn name(&self) -> &str {
         &self.name

@@ -59,6 +59,15 @@ impl Template {
         Ok(Self::Levels(levels))
     }
 
+    /// Returns the bytes that it has requested from the allocator. With many short levels that is many times the length of its text.
+    pub(super) fn bytes(&self) -> usize {
+        let text = |level: &Level| if let Level::Text(text) = level { text.len() } else { 0 };
+        match self {
+            Self::Plain(filter) => filter.as_str().len(),
+            Self::Levels(levels) => levels.capacity() * size_of::<Level>() + levels.iter().map(text).sum::<usize>(),
+        }
+    }
+
     /// Replaces the placeholders. If a name is not usable as a level, an allow rule matches nothing. In a deny rule its
     /// placeholders become `+`, so that no choice of a name evades the rule.
     pub(super) fn fill<'a>(&'a self, identity: Identity<'_>, effect: Effect) -> Filled<'a> {

@@ -12,7 +12,7 @@ use tokio::task::coop::has_budget_remaining;
 use tokio::time::Instant;
 
 use super::close::Ending;
-use super::guard::Guard;
+use super::guard::{Guard, Principal as _};
 use super::open::Connection;
 use crate::budget::{ALLOWANCE, Backlog, Charge, Records};
 use crate::eviction::Footprint;
@@ -193,6 +193,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         // Capped, because each receiver counts a shared payload in full. The budget deals with clients for which more waits.
         let waiting = self.memory.backlog.bytes().min(ALLOWANCE);
         footprint.set_buffers(self.memory.charge.bytes() + waiting, unused);
+        // Not in the budget: rules stay for the life of a connection, so a fleet with long lists would exceed it permanently.
+        footprint.set_rule_bytes(self.principal.own_bytes());
         Ok(footprint.check()?)
     }
 

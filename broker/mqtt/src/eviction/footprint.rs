@@ -39,6 +39,8 @@ pub(crate) struct Footprint {
     reserved: AtomicU32,
     /// Received bytes that its TLS session holds.
     tls: AtomicU32,
+    /// Bytes of the access rules that only this client holds.
+    rules: AtomicU32,
     /// Hash of the name of its user. Clients that are not admitted share 0.
     user: AtomicU32,
     /// Bytes that the client held when it was evicted; 0 until then.
@@ -49,8 +51,8 @@ pub(crate) struct Footprint {
 
 impl Footprint {
     pub(super) fn new(socket: Option<TcpStream>) -> Self {
-        let (buffers, reserved, tls, user, evicted, task) = Default::default();
-        Self { socket: Mutex::new(socket), buffers, reserved, tls, user, evicted, task }
+        let (buffers, reserved, tls, rules, user, evicted, task) = Default::default();
+        Self { socket: Mutex::new(socket), buffers, reserved, tls, rules, user, evicted, task }
     }
 
     /// Notes the bytes of the connection's buffers and of its waiting messages, and the part of them that is only `reserved`.
@@ -72,6 +74,15 @@ impl Footprint {
         self.tls.load(Relaxed) as usize
     }
 
+    /// Notes the bytes of the access rules that only this client holds.
+    pub(crate) fn set_rule_bytes(&self, bytes: usize) {
+        self.rules.store(narrow(bytes), Relaxed);
+    }
+
+    pub(super) fn rule_bytes(&self) -> usize {
+        self.rules.load(Relaxed) as usize
+    }
+
     /// Notes the user as which the client is admitted.
     pub(crate) fn set_user(&self, class: Class) {
         if let Class::User(hash) = class {
@@ -87,6 +98,7 @@ impl Footprint {
     pub(super) fn bytes(&self) -> usize {
         self.buffers.load(Relaxed) as usize
             + self.tls_bytes()
+            + self.rule_bytes()
             + self.socket.lock().as_ref().map_or(0, |socket| queues(socket).sum())
     }
 

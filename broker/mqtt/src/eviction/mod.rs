@@ -33,6 +33,8 @@ pub struct Census {
     pub clients: usize,
     /// An estimate of the received bytes that their TLS sessions hold.
     pub tls_bytes: usize,
+    /// An estimate of the bytes of the access rules that came with their logins.
+    pub rule_bytes: usize,
     /// Bytes that they have allocated for the rest of large packets. Those are not resident yet.
     pub reserved_bytes: usize,
 }
@@ -71,6 +73,7 @@ impl Eviction {
             let Some(client) = client.upgrade() else { return false };
             census.clients += 1;
             census.tls_bytes += client.tls_bytes();
+            census.rule_bytes += client.rule_bytes();
             census.reserved_bytes += client.reserved_bytes();
             true
         });

@@ -94,7 +94,7 @@ fn a_census_counts_the_clients_and_frees_those_that_have_left() {
         client.set_buffers(1, 3);
     }
     clients.truncate(2);
-    assert_eq!(eviction.census(), Census { clients: 2, tls_bytes: 14, reserved_bytes: 6 });
+    assert_eq!(eviction.census(), Census { clients: 2, tls_bytes: 14, rule_bytes: 0, reserved_bytes: 6 });
     assert!(eviction.clients.lock().capacity() <= 4);
 }
 

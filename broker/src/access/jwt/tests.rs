@@ -78,6 +78,26 @@ async fn a_token_admits_its_user_with_its_rules_until_it_ends() {
 }
 
 #[tokio::test]
+async fn the_rules_and_groups_of_a_token_count_as_memory_of_its_login() {
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
+    let bytes = async |changes: Value| login(&access, None, &token(&changes)).await.unwrap().own_bytes();
+    let list = |permission: &str| -> Value {
+        let topic = |number| format!("{number:0>400}");
+        (0..20).map(|number| json!({"permission": permission, "action": "all", "topic": topic(number)})).collect()
+    };
+    assert!(bytes(json!({})).await < 1000, "an ordinary token is never a reason for an eviction");
+    for changes in [
+        json!({"acl": list("allow")}),
+        json!({"acl": list("deny"), "roles": "ops"}),
+        json!({"roles": "x".repeat(8000)}),
+    ] {
+        let bytes = bytes(changes).await;
+        assert!((8000..12_000).contains(&bytes), "{bytes}");
+    }
+}
+
+#[tokio::test]
 async fn a_token_that_is_wrong_in_one_thing_is_refused() {
     let disk = Disk::new();
     let access = open(&disk, None).await;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use covey_codec::ReasonCode;
 use covey_tests::client::{Client, Options};
+use covey_tests::crowd::allow_many_sockets;
 use covey_tests::local::{Local, free_port};
 use covey_tests::{Result, wait};
 use jsonwebtoken::jwk::Jwk;
@@ -15,6 +16,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
 use super::folder;
+use super::memory::memory;
 
 /// Returns the manifest of a cluster that accepts tokens of the owner of this key.
 fn manifest(key: &KeyPair) -> String {
@@ -112,6 +114,39 @@ async fn a_token_admits_a_client_until_it_ends() -> Result<()> {
     let reason = wait::until("the address may fail again", Duration::from_secs(15), answer).await?;
     assert_eq!(reason, ReasonCode::BadUserNameOrPassword);
     local.stop().await
+}
+
+/// The compiled rules of the token take about 1 MB for each of its connections.
+#[tokio::test]
+async fn many_logins_with_the_rules_of_a_large_token_do_not_exhaust_the_memory() -> Result<()> {
+    const LIMIT_MIB: u64 = 512;
+    allow_many_sockets()?;
+    let (folder, key) = (folder().await?, KeyPair::generate()?);
+    let (file, limit) = (folder.path().join("cluster.yaml"), format!("limits: {{memory: {LIMIT_MIB}Mi}}"));
+    let spec = format!(
+        "replicas: 1\n  mqtt: {{maxRetainedBytes: 16Mi}}\n  resources: {{requests: {{memory: 128Mi}}, {limit}}}"
+    );
+    std::fs::write(&file, manifest(&key).replace("replicas: 1", &spec))?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    let (address, pid) = (local.address(0), local.pid(0)?);
+    let (mut ordinary, _) = Client::admitted(&address, &signed(&claims("line-7", "mqtt", 600), &key)?).await?;
+
+    let topic = |number| format!("{number}/${{username}}{}", "/".repeat(480));
+    let rule = |number| json!({"permission": "allow", "action": "all", "topic": topic(number)});
+    let mut large = claims("line-8", "mqtt", 600);
+    *large.get_mut("acl").context("rules")? = (0..80).map(rule).collect();
+    let (mut options, mut clients) = (signed(&large, &key)?, Vec::new());
+    for number in 0..700 {
+        options.client_id = format!("large-{number}");
+        clients.push(Client::admitted(&address, &options).await?);
+    }
+
+    let peak = (memory(pid, "VmHWM:")? - memory(pid, "RssFile:")?) >> 20;
+    ensure!(peak < LIMIT_MIB, "the broker took {peak} of {LIMIT_MIB} MiB");
+    let log = std::fs::read_to_string(local.config(0).with_file_name("log"))?;
+    ensure!(log.contains("connections hold too much memory"), "the logins have caused no eviction");
+    assert_eq!(ordinary.subscribe("line/line-7/#").await?, ReasonCode::GrantedQos1);
+    local.crash().await
 }
 
 /// Answers every request with this body.

@@ -138,6 +138,14 @@ impl Rules {
         self.all().next().is_none()
     }
 
+    /// Returns an estimate of the bytes that the rules take on the heap. Those of joined parts do not count.
+    pub fn bytes(&self) -> usize {
+        let of_rule = |rule: &Rule| {
+            rule.topics.capacity() * size_of::<Template>() + rule.topics.iter().map(Template::bytes).sum::<usize>()
+        };
+        self.rules.capacity() * size_of::<Rule>() + self.rules.iter().map(of_rule).sum::<usize>()
+    }
+
     /// Returns whether the message may be published.
     pub fn decide_publish(
         &self,

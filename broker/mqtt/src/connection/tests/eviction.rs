@@ -90,6 +90,17 @@ async fn messages_that_wait_for_a_connection_count_up_to_its_allowance() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_rules_of_a_login_count_for_an_eviction_and_not_in_the_budget() {
+    let bench = bench();
+    bench.rules.add_user("of-token");
+    let mut client = bench.connect_with(Connect { username: MqttStr::new("of-token").ok(), ..ann("c1") }).await;
+    sleep(SECOND).await;
+    assert_eq!((bench.context.eviction().census().rule_bytes, bench.fake.backlog.node().used()), (50_000, 0));
+    assert!(!evict(&bench, 50_000) && evict(&bench, 49_999));
+    assert_eq!(client.expect_end(ReasonCode::QuotaExceeded).await, Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_unused_room_of_a_large_packet_counts_as_reserved() {
     let bench = bench();
     let mut client = bench.connect(V5).await;

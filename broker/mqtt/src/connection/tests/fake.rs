@@ -370,6 +370,10 @@ impl Principal for User {
         self.name != "of-sql"
     }
 
+    fn own_bytes(&self) -> usize {
+        if self.name == "of-token" { 50_000 } else { 0 }
+    }
+
     fn quotas(&self) -> Option<Quotas> {
         self.quotas
     }
