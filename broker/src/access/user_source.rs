@@ -123,7 +123,7 @@ pub(super) struct Grant {
     ends: Option<Instant>,
     /// `None` if the client is in no group.
     pub(super) membership: Option<Membership>,
-    /// Bytes of memory that the end of its connection frees; 0 if its source keeps it.
+    /// Bytes of memory that are freed when the connection ends; 0 if the source caches the grant.
     pub(super) own_bytes: usize,
 }
 

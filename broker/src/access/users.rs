@@ -272,7 +272,7 @@ impl Principal {
         None
     }
 
-    /// Returns what the deciding rule asks for the connection; `None` if it does not say.
+    /// Returns the `onDenial` setting of the deciding rule; `None` if the rule has none.
     pub fn on_denial(&self, decision: Decision) -> Option<contract::OnDenial> {
         self.rules.on_denial(decision).map(|on_denial| match on_denial {
             OnDenial::Ignore => contract::OnDenial::Ignore,

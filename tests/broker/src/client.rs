@@ -55,12 +55,12 @@ impl Options {
             username: Some(username.to_owned()),
             password: Some(password.to_owned()),
             clean_start: false,
-            ..Self::nobody(client_id)
+            ..Self::anonymous(client_id)
         }
     }
 
     /// Returns the options of a client without user name and password.
-    pub fn nobody(client_id: &str) -> Self {
+    pub fn anonymous(client_id: &str) -> Self {
         Self {
             client_id: client_id.to_owned(),
             username: None,

@@ -120,6 +120,11 @@ impl Local {
         PathBuf::from(text(&self.ready, &format!("/clusters/0/brokers/{ordinal}/config")))
     }
 
+    /// Returns the log file of broker `ordinal`.
+    pub fn log(&self, ordinal: usize) -> PathBuf {
+        self.config(ordinal).with_file_name("log")
+    }
+
     /// Reads the metrics of broker `ordinal`.
     ///
     /// # Errors

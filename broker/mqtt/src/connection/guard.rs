@@ -163,7 +163,7 @@ pub struct Denied {
     pub rule: Option<usize>,
     /// Name of the `MqttAcl` that has the rule; `None` for an own rule of the user.
     pub acl: Option<Box<str>>,
-    /// What the rule asks for the connection; `None` if it does not say.
+    /// The `onDenial` setting of the rule; `None` if the rule has none.
     pub on_denial: Option<OnDenial>,
 }
 

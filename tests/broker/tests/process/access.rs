@@ -22,7 +22,7 @@ async fn what_no_rule_allows_is_refused_on_every_broker() -> Result<()> {
     let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
     let (worker, dispatcher) = (local.password("worker")?, local.password("dispatcher")?);
     for (number, address) in local.addresses().iter().enumerate() {
-        assert_eq!(refusal(address, &Options::nobody("x")).await?, ReasonCode::BadUserNameOrPassword);
+        assert_eq!(refusal(address, &Options::anonymous("x")).await?, ReasonCode::BadUserNameOrPassword);
         let wrong = Options::new("x", "dispatcher", &worker);
         assert_eq!(refusal(address, &wrong).await?, ReasonCode::BadUserNameOrPassword);
         let unknown = Options::new("x", "somebody", &worker);
@@ -33,7 +33,7 @@ async fn what_no_rule_allows_is_refused_on_every_broker() -> Result<()> {
         assert_eq!(client.subscribe("secrets/#").await?, ReasonCode::NotAuthorized);
         assert_eq!(client.subscribe("#").await?, ReasonCode::NotAuthorized);
         assert_eq!(client.publish("jobs/1", "not mine to publish").await?, ReasonCode::NotAuthorized);
-        let log = std::fs::read_to_string(local.config(number).with_file_name("log"))?;
+        let log = std::fs::read_to_string(local.log(number))?;
         let denials: Vec<&str> = log.lines().filter(|line| line.contains("denied by the access rules")).collect();
         assert!(matches!(denials[..], [line] if line.contains("secrets/#") && line.contains("worker")), "{denials:?}");
         let options = Options::new(&format!("d{number}"), "dispatcher", &dispatcher);
@@ -41,7 +41,7 @@ async fn what_no_rule_allows_is_refused_on_every_broker() -> Result<()> {
         assert_eq!(client.publish("secrets/1", "x").await?, ReasonCode::NotAuthorized);
         assert_eq!(client.subscribe("jobs/#").await?, ReasonCode::NotAuthorized);
         assert_ne!(client.publish("jobs/1", "mine to publish").await?, ReasonCode::NotAuthorized);
-        let log = std::fs::read_to_string(local.config(number).with_file_name("log"))?;
+        let log = std::fs::read_to_string(local.log(number))?;
         assert!(!["mine to publish", &worker, &dispatcher].iter().any(|secret| log.contains(secret)), "{log}");
         let metrics = local.metrics(number).await?;
         assert!(!["deploy.", "dispatcher", "jobs/", "secrets/"].iter().any(|name| metrics.contains(name)), "{metrics}");

@@ -63,7 +63,7 @@ async fn is_enforced(local: &Local, document: &Document) -> Result<()> {
 
 /// Waits until the broker has read the files and found that this part does not belong to the index.
 async fn waits_for_part(local: &Local, key: &str) -> Result<()> {
-    let log = local.config(0).with_file_name("log");
+    let log = local.log(0);
     let text = format!("part {key} of the access Secret is missing or does not match its checksum");
     until(&text, LIMIT, async || fs::read_to_string(&log).ok()?.contains(&text).then_some(())).await
 }

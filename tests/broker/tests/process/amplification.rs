@@ -51,7 +51,7 @@ async fn survives(queued: u32, attack: impl AsyncFn(&str) -> Result<()>) -> Resu
 async fn attackers(address: &str, count: usize) -> Result<Vec<Client>> {
     let mut clients = Vec::new();
     for number in 0..count {
-        let options = Options { clean_start: false, ..Options::nobody(&format!("{number:01024}")) };
+        let options = Options { clean_start: false, ..Options::anonymous(&format!("{number:01024}")) };
         clients.push(Client::admitted(address, &options).await?.0);
     }
     Ok(clients)
@@ -87,7 +87,7 @@ async fn next_message(client: &mut Client) -> Result<Publish> {
 }
 
 async fn retain(address: &str, topics: impl IntoIterator<Item = String>) -> Result<()> {
-    let (mut publisher, _) = Client::admitted(address, &Options::nobody("publisher")).await?;
+    let (mut publisher, _) = Client::admitted(address, &Options::anonymous("publisher")).await?;
     for topic in topics {
         ensure!(!publisher.retain(&topic, "x").await?.is_error());
     }
@@ -169,7 +169,7 @@ async fn a_message_on_disk_is_not_read_for_thousands_of_shares_at_once() -> Resu
             subscribe(client, (0..shares).map(|share| format!("$share/{number}-{share}/{topic}"))).await?;
             expect_granted(client).await?;
         }
-        let (mut publisher, _) = Client::admitted(address, &Options::nobody("publisher")).await?;
+        let (mut publisher, _) = Client::admitted(address, &Options::anonymous("publisher")).await?;
         // The first ones fill the cache of the shard.
         for topic in std::iter::repeat_n("fill", 90).chain(["t"]) {
             ensure!(!publisher.publish(topic, &payload).await?.is_error());
@@ -188,11 +188,11 @@ async fn the_user_properties_of_a_message_are_charged_for_each_receiver() -> Res
     survives(1000, async |address| {
         let mut clients = Vec::new();
         for number in 0..400 {
-            let (mut client, _) = Client::admitted(address, &Options::nobody(&number.to_string())).await?;
+            let (mut client, _) = Client::admitted(address, &Options::anonymous(&number.to_string())).await?;
             client.subscribe("t").await?;
             clients.push(client);
         }
-        let (mut publisher, _) = Client::admitted(address, &Options::nobody("publisher")).await?;
+        let (mut publisher, _) = Client::admitted(address, &Options::anonymous("publisher")).await?;
         // The first ones are sent and never acknowledged, so the others wait.
         for count in [0; 128].into_iter().chain([256; 55]) {
             let properties =

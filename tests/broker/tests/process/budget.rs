@@ -109,7 +109,7 @@ async fn broker() -> Result<(Folder, Local)> {
 async fn survives(clients: usize, attack: impl AsyncFn(&str, &str) -> Result<TcpStream>) -> Result<()> {
     let (_folder, local) = broker().await?;
     let (address, pid) = (local.address(0), local.pid(0)?);
-    let (mut other, _) = Client::admitted(&address, &Options::nobody("other")).await?;
+    let (mut other, _) = Client::admitted(&address, &Options::anonymous("other")).await?;
     other.subscribe("other").await?;
     let (before, mut kept) = (resident(pid)?, Vec::new());
     for number in 0..clients {

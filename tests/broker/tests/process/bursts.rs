@@ -60,7 +60,7 @@ async fn cluster() -> Result<(Folder, Local)> {
 }
 
 async fn client(local: &Local, broker: usize, id: &str) -> Result<Client> {
-    Ok(Client::admitted(&local.address(broker), &Options::nobody(id)).await?.0)
+    Ok(Client::admitted(&local.address(broker), &Options::anonymous(id)).await?.0)
 }
 
 /// Returns a PUBLISH with its number in the topic and `size` bytes of payload.

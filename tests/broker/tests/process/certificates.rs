@@ -118,14 +118,14 @@ async fn a_certificate_stands_for_a_password_until_it_is_revoked() -> Result<()>
     authority.write(&file, &server, &authority.revoking(&[REVOKED], 2999)?)?;
     let local = Local::start(&file, &folder.path().join("data"), free_ports(2)?).await?;
     let through = |client| tunnel(local.listener(0, 1), true, false, client);
-    let named = |username: &str| Options { username: Some(username.to_owned()), ..Options::nobody("c2") };
+    let named = |username: &str| Options { username: Some(username.to_owned()), ..Options::anonymous("c2") };
     let refusal = async |address: &str, options: &Options| {
         let (_, answer) = Client::answered(address, options).await?;
         Result::Ok(answer.reason)
     };
 
     let line = through(authority.client(&authority, "line-7.example", GOOD)?).await?;
-    let (mut client, _) = Client::admitted(&line, &Options::nobody("c1")).await?;
+    let (mut client, _) = Client::admitted(&line, &Options::anonymous("c1")).await?;
     assert_ne!(client.publish("line-7/state", "x").await?, ReasonCode::NotAuthorized);
     assert_eq!(client.publish("worker/state", "x").await?, ReasonCode::NotAuthorized);
     Client::admitted(&line, &named("line-7")).await?.0.leave().await?;
@@ -133,7 +133,7 @@ async fn a_certificate_stands_for_a_password_until_it_is_revoked() -> Result<()>
 
     // A certificate of no user opens the port only, and a user with a certificate has no password.
     let gate = through(authority.client(&authority, "gate.example", GOOD)?).await?;
-    assert_eq!(refusal(&gate, &Options::nobody("c2")).await?, ReasonCode::BadUserNameOrPassword);
+    assert_eq!(refusal(&gate, &Options::anonymous("c2")).await?, ReasonCode::BadUserNameOrPassword);
     assert_eq!(refusal(&gate, &named("line-7")).await?, ReasonCode::BadUserNameOrPassword);
     Client::admitted(&gate, &Options::new("w1", "worker", &local.password("worker")?)).await?.0.leave().await?;
     let guess = Options::new("c2", "line-7", "");
@@ -142,18 +142,18 @@ async fn a_certificate_stands_for_a_password_until_it_is_revoked() -> Result<()>
     for refused in
         [authority.client(&authority, "line-7.example", REVOKED)?, other.client(&authority, "line-7.example", GOOD)?]
     {
-        assert!(Client::open(&through(refused).await?, &Options::nobody("c2")).await.is_err());
+        assert!(Client::open(&through(refused).await?, &Options::anonymous("c2")).await.is_err());
     }
     let spared = through(authority.client(&authority, "line-7.example", SPARED)?).await?;
-    let (mut spared, _) = Client::admitted(&spared, &Options::nobody("c3")).await?;
+    let (mut spared, _) = Client::admitted(&spared, &Options::anonymous("c3")).await?;
     authority.write(&file, &server, &authority.revoking(&[REVOKED, GOOD], 2999)?)?;
     assert_eq!(client.closed(Duration::from_secs(30)).await?, Some(ReasonCode::NotAuthorized));
     assert_ne!(spared.publish("line-7/state", "x").await?, ReasonCode::NotAuthorized);
     let counted = "mqtt_broker_connections_closed_total{reason=\"certificate\"} 1";
     assert!(local.metrics(0).await?.lines().any(|line| line == counted));
-    let log = std::fs::read_to_string(local.config(0).with_file_name("log"))?;
+    let log = std::fs::read_to_string(local.log(0))?;
     assert!(log.contains("the client's certificate is no longer accepted: Revoked"), "{log}");
-    let is_refused = async || Client::open(&line, &Options::nobody("c2")).await.is_err().then_some(());
+    let is_refused = async || Client::open(&line, &Options::anonymous("c2")).await.is_err().then_some(());
     wait::until("the revoked certificate is refused", Duration::from_secs(15), is_refused).await?;
     local.stop().await
 }
@@ -167,10 +167,10 @@ async fn a_damaged_outdated_or_forged_revocation_list_admits_no_revoked_certific
     let enters = async |serial| {
         let address =
             tunnel(local.listener(0, 1), true, false, authority.client(&authority, "line-7.example", serial)?).await?;
-        Result::Ok(Client::open(&address, &Options::nobody("c1")).await.is_ok())
+        Result::Ok(Client::open(&address, &Options::anonymous("c1")).await.is_ok())
     };
     let reloads = || {
-        let log = std::fs::read_to_string(local.config(0).with_file_name("log")).unwrap_or_default();
+        let log = std::fs::read_to_string(local.log(0)).unwrap_or_default();
         log.matches("certificate loaded").count() + log.matches("failed to load the certificate").count()
     };
     for (what, list, good_enters) in [

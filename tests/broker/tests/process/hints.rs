@@ -28,7 +28,7 @@ async fn a_client_hears_of_all_brokers_and_is_referred_to_another_when_its_own_s
     let file = folder.path().join("cluster.yaml");
     std::fs::write(&file, MANIFEST)?;
     let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
-    let (mut client, _) = Client::admitted(&local.address(0), &Options::nobody("watch")).await?;
+    let (mut client, _) = Client::admitted(&local.address(0), &Options::anonymous("watch")).await?;
     assert_eq!(client.subscribe("$SYS/#").await?, ReasonCode::NotAuthorized, "the rule # does not cover it");
     for filter in ["#", "$SYS/brokers/+/clients/connected"] {
         assert_eq!(client.subscribe(filter).await?, ReasonCode::GrantedQos1);

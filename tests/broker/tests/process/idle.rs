@@ -104,7 +104,7 @@ async fn an_idle_connection_with_a_subscription_holds_little_more() -> Result<()
         let connect = async |number| {
             let name = format!("device-{number}");
             let (mut client, _) =
-                Client::admitted(&local.listener(0, 0), &Options { clean_start, ..Options::nobody(&name) }).await?;
+                Client::admitted(&local.listener(0, 0), &Options { clean_start, ..Options::anonymous(&name) }).await?;
             ensure!(!client.subscribe(&name).await?.is_error());
             Ok(client)
         };

@@ -9,6 +9,7 @@ use covey_tests::client::{Client, Options};
 use covey_tests::local::{Local, free_port};
 
 use super::by_hand::kill_and_keep_down;
+use super::faults::durable;
 use super::{Folder, folder};
 
 const MANIFEST: &str = "
@@ -36,10 +37,6 @@ async fn start(folder: &Folder, port: u16) -> Result<Local> {
     Local::start(&file, &folder.path().join("data"), port).await
 }
 
-fn durable(client_id: &str) -> Options {
-    Options { clean_start: false, ..Options::nobody(client_id) }
-}
-
 async fn subscriber(address: &str, options: &Options, filter: &str, qos: QoS) -> Result<Client> {
     let (mut client, _) = Client::admitted(address, options).await?;
     ensure!(!client.subscribe_at(filter, qos).await?.is_error(), "{filter} was refused");
@@ -57,11 +54,11 @@ async fn receive(client: &mut Client, letter: &str) -> Result<()> {
 async fn the_largest_packet_reaches_every_kind_of_subscriber_on_another_broker() -> Result<()> {
     let folder = folder().await?;
     let local = start(&folder, free_port()?).await?;
-    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::nobody("publisher")).await?;
+    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::anonymous("publisher")).await?;
     for (options, filter, qos) in [
-        (Options::nobody("transient"), TOPIC, QoS::AtLeastOnce),
-        (Options::nobody("transient at QoS 0"), TOPIC, QoS::AtMostOnce),
-        (Options::nobody("transient member"), "$share/a/t", QoS::AtLeastOnce),
+        (Options::anonymous("transient"), TOPIC, QoS::AtLeastOnce),
+        (Options::anonymous("transient at QoS 0"), TOPIC, QoS::AtMostOnce),
+        (Options::anonymous("transient member"), "$share/a/t", QoS::AtLeastOnce),
         (durable("durable at QoS 0"), TOPIC, QoS::AtMostOnce),
         (durable("durable"), TOPIC, QoS::AtLeastOnce),
         (durable("durable member"), "$share/b/t", QoS::AtLeastOnce),
@@ -80,7 +77,7 @@ async fn the_largest_packets_survive_a_crash_and_reach_a_broker_that_has_missed_
     let local = start(&folder, port).await?;
     subscriber(&local.address(0), &durable("worker"), TOPIC, QoS::AtLeastOnce).await?.leave().await?;
     let no_restart = kill_and_keep_down(&local, &[2]).await?;
-    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::nobody("publisher")).await?;
+    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::anonymous("publisher")).await?;
     for letter in ["a", "b", "c"] {
         assert_eq!(publisher.retain(TOPIC, &payload(letter)).await?, ReasonCode::Success, "{letter}");
     }
@@ -94,7 +91,7 @@ async fn the_largest_packets_survive_a_crash_and_reach_a_broker_that_has_missed_
     for letter in ["a", "b", "c"] {
         receive(&mut worker, letter).await?;
     }
-    let mut late = subscriber(&local.address(2), &Options::nobody("late"), TOPIC, QoS::AtLeastOnce).await?;
+    let mut late = subscriber(&local.address(2), &Options::anonymous("late"), TOPIC, QoS::AtLeastOnce).await?;
     receive(&mut late, "c").await.context("the retained message")?;
     drop(no_restart);
     local.crash().await

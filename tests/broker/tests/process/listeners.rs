@@ -157,12 +157,12 @@ async fn clients_meet_over_every_transport_and_stay_when_the_certificate_is_repl
     for (position, (protocol, has_tls, has_web_socket)) in LISTENERS.into_iter().enumerate() {
         let to = local.listener(position % 3, position);
         let address = tunnel(to, has_tls, has_web_socket, authority.client.clone()).await?;
-        let (mut client, _) = Client::admitted(&address, &Options::nobody(protocol)).await?;
+        let (mut client, _) = Client::admitted(&address, &Options::anonymous(protocol)).await?;
         assert_eq!(client.subscribe("news/#").await?, ReasonCode::GrantedQos1);
         clients.push(client);
     }
     let old = tunnel(local.listener(0, 1), true, false, authority.old_client.clone()).await?;
-    Client::admitted(&old, &Options::nobody("tls-1.2")).await?.0.leave().await?;
+    Client::admitted(&old, &Options::anonymous("tls-1.2")).await?.0.leave().await?;
     let large = "x".repeat(100_000);
     all_hear(&mut clients, &large).await?;
     // Gauges are sampled.
@@ -195,7 +195,7 @@ async fn each_listener_has_its_own_credentials_and_bounds() -> Result<()> {
     let local = Local::start(&file, &folder.path().join("data"), free_ports(2)?).await?;
     let (public, inside) = (local.listener(0, 0), local.listener(0, 1));
     let (user, nobody) =
-        (Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?), Options::nobody("a"));
+        (Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?), Options::anonymous("a"));
     assert_eq!(Client::answered(&public, &nobody).await?.1.reason, ReasonCode::BadUserNameOrPassword);
     assert_eq!(Client::answered(&inside, &user).await?.1.reason, ReasonCode::BadUserNameOrPassword);
     let (_first, connack) = Client::answered(&public, &user).await?;

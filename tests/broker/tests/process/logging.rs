@@ -25,7 +25,7 @@ async fn level_and_format_change_without_a_restart() -> Result<()> {
     let file = manifest(&folder, 1)?;
     let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
     let pid = local.pid(0)?;
-    let log = local.config(0).with_file_name("log");
+    let log = local.log(0);
     let lines = || std::fs::read_to_string(&log).unwrap_or_default().lines().map(str::to_owned).collect::<Vec<_>>();
     let options = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
     let (early, _) = Client::admitted(&local.address(0), &options).await?;
@@ -70,7 +70,7 @@ async fn refusals_on_the_peer_port_write_a_burst_of_lines_and_then_ten_a_second(
         // Ends when the broker has closed or reset the connection.
         stream.read_to_end(&mut Vec::new()).await.ok();
     }
-    let log = local.config(0).with_file_name("log");
+    let log = local.log(0);
     local.stop().await?;
     let lines = std::fs::read_to_string(log)?.matches("tls handshake failed").count() as u64;
     let most = 100 + 10 * (began.elapsed().as_secs() + 1);
@@ -125,7 +125,7 @@ async fn the_server_name_of_a_stranger_is_not_logged() -> Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", Config::load(&local.config(0))?.peers.port)).await?;
     stream.write_all(&hello_with_invalid_name(10_000)).await?;
     stream.read_to_end(&mut Vec::new()).await.ok();
-    let log = local.config(0).with_file_name("log");
+    let log = local.log(0);
     let refused = async || std::fs::read_to_string(&log).ok().filter(|log| log.contains("tls handshake failed"));
     let longest = wait::until("the refusal is logged", SOON, refused).await?.lines().map(str::len).max();
     assert!(longest < Some(2000), "a line has {longest:?} bytes");
@@ -141,12 +141,12 @@ async fn lost_messages_and_refused_filters_leave_few_lines_and_a_client_id_forge
         sessions: {maxQueuedMessages: 100, maxSubscriptions: 1}\n";
     std::fs::write(&file, text)?;
     let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
-    let (address, forger) = (local.address(0), Options { clean_start: false, ..Options::nobody("a\nforged") });
+    let (address, forger) = (local.address(0), Options { clean_start: false, ..Options::anonymous("a\nforged") });
     let (mut subscriber, _) = Client::admitted(&address, &forger).await?;
     assert_eq!(subscriber.subscribe("jobs").await?, ReasonCode::GrantedQos1);
     assert_eq!(subscriber.subscribe("more").await?, ReasonCode::QuotaExceeded);
     subscriber.leave().await?;
-    let (mut publisher, _) = Client::admitted(&address, &Options::nobody("publisher")).await?;
+    let (mut publisher, _) = Client::admitted(&address, &Options::anonymous("publisher")).await?;
     let began = Instant::now();
     for _ in 0..150 {
         publisher.publish("jobs", "job").await?;
@@ -158,7 +158,7 @@ async fn lost_messages_and_refused_filters_leave_few_lines_and_a_client_id_forge
     let ended = r#"mqtt_broker_messages_dropped_total{qos="1",reason="session_ended"}"#;
     let is_counted = async || (series::<u64>(&local, 0, ended).await == [100]).then_some(());
     wait::until("the discarded messages are counted", SOON, is_counted).await?;
-    let log = std::fs::read_to_string(local.config(0).with_file_name("log"))?;
+    let log = std::fs::read_to_string(local.log(0))?;
     let count = |text: &str| log.matches(text).count() as u64;
     assert!((1..=most).contains(&count("full queues did not take messages")), "{log}");
     assert_eq!(count(r#"missed messages client_id="a\nforged" missed=50"#), 1, "{log}");

@@ -61,7 +61,7 @@ async fn a_password_and_a_certificate_are_replaced_under_a_thousand_clients() ->
     std::fs::write(&file, manifest(&authority, "first")?)?;
     let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
     let mut subscribers = subscribers(&local, &authority).await?;
-    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::nobody("publisher")).await?;
+    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::anonymous("publisher")).await?;
     let (before, is_done) = (presented(&local.listener(0, 1), &authority).await?, Cell::new(false));
 
     let load = deliver_until(&is_done, &mut publisher, &mut subscribers);

@@ -43,7 +43,7 @@ async fn subscriber(address: String, options: Options, topics: &[&str], qos: QoS
 /// Connects the subscribers of `jobs`, a third of them to each broker.
 async fn crowd(local: &Local) -> Result<Vec<Client>> {
     let member = |number: usize| {
-        let options = Options { clean_start: number < CROWD / 2, ..Options::nobody(&format!("crowd-{number}")) };
+        let options = Options { clean_start: number < CROWD / 2, ..Options::anonymous(&format!("crowd-{number}")) };
         subscriber(local.address(number % 3), options, &["jobs"], QoS::AtLeastOnce)
     };
     futures::stream::iter(0..CROWD).map(member).buffered(12).try_collect().await
@@ -110,15 +110,15 @@ async fn talk_beside_slow_subscribers() -> Result<(u32, u32)> {
     // The publishers are on one broker and these subscribers on another, so that their messages share the same links.
     let slow = [
         subscriber(local.address(0), durable("slow-durable"), &["jobs", "flood"], QoS::AtLeastOnce).await?,
-        subscriber(local.address(0), Options::nobody("slow-transient"), &["jobs", "flood"], QoS::AtMostOnce).await?,
+        subscriber(local.address(0), Options::anonymous("slow-transient"), &["jobs", "flood"], QoS::AtMostOnce).await?,
     ];
     let mut others = [
         subscriber(local.address(0), durable("other-durable"), &["other"], QoS::AtLeastOnce).await?,
-        subscriber(local.address(0), Options::nobody("other-transient"), &["other"], QoS::AtLeastOnce).await?,
+        subscriber(local.address(0), Options::anonymous("other-transient"), &["other"], QoS::AtLeastOnce).await?,
     ];
-    let (mut dispatcher, _) = Client::admitted(&local.address(1), &Options::nobody("dispatcher")).await?;
-    let (flooder, _) = Client::admitted(&local.address(1), &Options::nobody("flooder")).await?;
-    let (talker, _) = Client::admitted(&local.address(1), &Options::nobody("talker")).await?;
+    let (mut dispatcher, _) = Client::admitted(&local.address(1), &Options::anonymous("dispatcher")).await?;
+    let (flooder, _) = Client::admitted(&local.address(1), &Options::anonymous("flooder")).await?;
+    let (talker, _) = Client::admitted(&local.address(1), &Options::anonymous("talker")).await?;
 
     let (rounds, is_done) = (Cell::new(0), Cell::new(false));
     let (jobs, (), ()) = tokio::try_join!(

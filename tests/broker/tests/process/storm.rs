@@ -107,7 +107,7 @@ async fn a_reconnect_storm_on_cold_caches_gets_in_and_takes_bounded_memory() -> 
     let (address, killed) = (local.address(0), local.kill_broker(0)?);
     let pid =
         wait::until("the broker restarts", PATIENCE, async || local.pid(0).ok().filter(|pid| *pid != killed)).await?;
-    Client::admitted(&address, &Options::nobody("first")).await?.0.leave().await?;
+    Client::admitted(&address, &Options::anonymous("first")).await?.0.leave().await?;
 
     let (before, begin, sites) = (memory(pid, "VmRSS:")?, Instant::now(), count / alike);
     let storm: JoinSet<_> = (0..count).map(|number| enter(address.clone(), device(number, number % sites))).collect();
@@ -176,7 +176,7 @@ async fn subscribe(address: String, number: u32) -> Result<Client> {
 
 /// Publishes a message to each topic, and repeats it until it is acknowledged.
 async fn publish_to_all(address: &str) -> Result<()> {
-    let options = Options::nobody("publisher");
+    let options = Options::anonymous("publisher");
     for topic in (0..TOPICS).map(topic) {
         let publish = async || Client::admitted(address, &options).await.ok()?.0.publish(&topic, "queued").await.ok();
         let reason = wait::until("a broker acknowledges a message", PATIENCE, publish).await?;

@@ -63,7 +63,7 @@ fn signed(claims: &Value, key: &KeyPair) -> Result<Options> {
 }
 
 fn with(token: String) -> Options {
-    Options { password: Some(token), ..Options::nobody("c1") }
+    Options { password: Some(token), ..Options::anonymous("c1") }
 }
 
 #[tokio::test]
@@ -143,7 +143,7 @@ async fn many_logins_with_the_rules_of_a_large_token_do_not_exhaust_the_memory()
 
     let peak = (memory(pid, "VmHWM:")? - memory(pid, "RssFile:")?) >> 20;
     ensure!(peak < LIMIT_MIB, "the broker took {peak} of {LIMIT_MIB} MiB");
-    let log = std::fs::read_to_string(local.config(0).with_file_name("log"))?;
+    let log = std::fs::read_to_string(local.log(0))?;
     ensure!(log.contains("connections hold too much memory"), "the logins have caused no eviction");
     assert_eq!(ordinary.subscribe("line/line-7/#").await?, ReasonCode::GrantedQos1);
     local.crash().await

@@ -23,8 +23,8 @@ async fn a_message_that_was_held_back_expires_or_comes_without_dup_3_3_2_5() -> 
     Authority::new()?.write(&file, 1)?;
     let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
     let address = local.listener(0, 0);
-    let options = |name| Options { clean_start: false, receive_maximum: Some(1), ..Options::nobody(name) };
-    let (mut publisher, _) = Client::admitted(&address, &Options::nobody("publisher")).await?;
+    let options = |name| Options { clean_start: false, receive_maximum: Some(1), ..Options::anonymous(name) };
+    let (mut publisher, _) = Client::admitted(&address, &Options::anonymous("publisher")).await?;
     for (name, expiry) in [("short", EXPIRY), ("long", 600)] {
         let (mut worker, _) = Client::admitted(&address, &options(name)).await?;
         let jobs = format!("jobs/{name}");

@@ -63,7 +63,7 @@ async fn a_review_names_the_client_that_a_change_affects_and_its_waiting_will_is
     let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
     let (address, password) = (local.address(0), local.password("line")?);
     let line = |client_id| Options::new(client_id, "line", &password);
-    let (mut watcher, _) = Client::admitted(&address, &Options::nobody("watcher")).await?;
+    let (mut watcher, _) = Client::admitted(&address, &Options::anonymous("watcher")).await?;
     watcher.subscribe("+").await?;
     let mut clients = vec![];
     for name in ["a", "b"] {

@@ -23,12 +23,12 @@ pub enum Action {
     Subscribe,
 }
 
-/// What a deny rule asks for the connection of the client.
+/// Whether the broker disconnects a client when a deny rule refuses its action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnDenial {
-    /// It stays.
+    /// The broker keeps the connection open.
     Ignore,
-    /// It ends.
+    /// The broker closes the connection.
     Disconnect,
 }
 
@@ -198,7 +198,7 @@ impl Rules {
         is_allowed
     }
 
-    /// Returns what the deciding rule asks for the connection; `None` if it does not say, or no rule applied.
+    /// Returns the `onDenial` setting of the deciding rule; `None` if the rule has none, or no rule applied.
     pub fn on_denial(&self, decision: Decision) -> Option<OnDenial> {
         self.all().nth(decision.rule()?)?.on_denial
     }

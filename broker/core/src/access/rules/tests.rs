@@ -235,7 +235,7 @@ proptest! {
     }
 
     #[test]
-    fn nobody_escapes_a_deny_by_its_name(username in any_username(), name in any_name()) {
+    fn a_deny_with_a_placeholder_applies_to_every_user_name(username in any_username(), name in any_name()) {
         let rules = rules(&[(Effect::Allow, "#"), (Effect::Deny, "a/{username}/#")]);
         let who = Identity { username: &username, client_id: "c" };
         let mut levels = name.levels();

@@ -28,7 +28,7 @@ fn memory(cluster: &Cluster) -> Result<Vec<u64>> {
 
 /// Publishes the messages, as many at once as the broker permits.
 async fn publish(ledger: &Ledger, address: &str, messages: u64) -> Result<()> {
-    let (mut client, answer) = Client::answered(address, &Options::nobody("publisher")).await?;
+    let (mut client, answer) = Client::answered(address, &Options::anonymous("publisher")).await?;
     let (window, mut sent) = (u64::from(answer.properties.receive_maximum.unwrap_or(u16::MAX)), 0);
     for acknowledged in 0..messages {
         while sent < messages.min(acknowledged + window) {
@@ -87,7 +87,7 @@ async fn drain_with_hung_reads(cluster: &Cluster, filter: &str) -> Result<()> {
     let (mut worker, _) = Client::admitted(&address, &options).await?;
     worker.subscribe(filter).await?;
     worker.leave().await?;
-    let (mut publisher, _) = Client::admitted(&address, &Options::nobody("publisher")).await?;
+    let (mut publisher, _) = Client::admitted(&address, &Options::anonymous("publisher")).await?;
     for payload in payloads.clone() {
         ensure!(publisher.publish(TOPIC, &payload).await? == ReasonCode::Success);
     }

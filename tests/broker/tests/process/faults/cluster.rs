@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     fn log(&self, broker: usize) -> PathBuf {
-        self.local.config(broker).with_file_name("log")
+        self.local.log(broker)
     }
 
     /// Empties the logs of the brokers, so that they have only what follows.

@@ -113,7 +113,7 @@ async fn kill_others(cluster: &Cluster, load: &Load, broker: usize) -> Result<()
     }
     let before = load.acknowledged();
     is_not_ready(cluster, broker).await?;
-    let (_, answer) = Client::open(&cluster.local.address(broker), &Options::nobody("late")).await?;
+    let (_, answer) = Client::open(&cluster.local.address(broker), &Options::anonymous("late")).await?;
     ensure!(answer.reason == ReasonCode::ServerUnavailable, "a broker alone answers {:?}", answer.reason);
     // One message of each stream may have been committed before.
     ensure!(load.acknowledged() <= before + STREAMS, "a broker alone acknowledges");
@@ -123,12 +123,12 @@ async fn kill_others(cluster: &Cluster, load: &Load, broker: usize) -> Result<()
 /// A client of the paused broker goes to another one. What it has sent on its old connection must have no effect.
 async fn pause(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> {
     let (here, there) = (cluster.local.address(broker), cluster.local.address(others(broker)[0]));
-    Client::admitted(&here, &Options::nobody("mover")).await?;
+    Client::admitted(&here, &Options::anonymous("mover")).await?;
     let (mut old, _) = Client::admitted(&here, &durable("mover")).await?;
     old.subscribe("mover").await?;
-    let (mut watcher, _) = Client::admitted(&there, &Options::nobody("watcher")).await?;
+    let (mut watcher, _) = Client::admitted(&there, &Options::anonymous("watcher")).await?;
     watcher.subscribe("epoch").await?;
-    let _witness = Client::admitted(&here, &Options { will: Some("epoch"), ..Options::nobody("witness") }).await?;
+    let _witness = Client::admitted(&here, &Options { will: Some("epoch"), ..Options::anonymous("witness") }).await?;
 
     let paused = cluster.local.pause(broker)?;
     watcher.message(LIMIT).await?.context("no will says that the epoch of the paused broker is over")?;
@@ -148,7 +148,7 @@ async fn pause(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> {
         Ok(())
     };
     timeout(LIMIT, refused).await.context("the old connection stays open")??;
-    let (mut sender, _) = Client::admitted(&here, &Options::nobody("sender")).await?;
+    let (mut sender, _) = Client::admitted(&here, &Options::anonymous("sender")).await?;
     ensure!(sender.publish("mover", "new").await? == ReasonCode::Success, "the subscription is lost");
     let message = new.message(LIMIT).await?;
     ensure!(message.as_ref().is_some_and(|(_, payload)| payload == "new"), "the new connection got {message:?}");
@@ -178,7 +178,7 @@ async fn jump(cluster: &Cluster, load: &Load, broker: usize) -> Result<()> {
         client.leave().await.map(|()| present)
     };
     try_join_all(sleepers.iter().map(&visit)).await?;
-    let (mut witness, _) = Client::admitted(&address, &Options::nobody("clock")).await?;
+    let (mut witness, _) = Client::admitted(&address, &Options::anonymous("clock")).await?;
     for offset in [3600, -3600] {
         let before = cluster.hits(broker)?;
         cluster.set(broker, Switch::ClockOffset, offset)?;

@@ -54,7 +54,7 @@ impl<'a> Backlog<'a> {
             ledger.subscribe(&mut client, id, &name(session), QoS::AtLeastOnce).await?;
             client.leave().await?;
         }
-        let publisher = connect(cluster, &Options::nobody("publisher")).await?.0;
+        let publisher = connect(cluster, &Options::anonymous("publisher")).await?.0;
         let padding = Alphanumeric.sample_string(&mut rand::rng(), SIZE);
         Ok(Self { cluster, publisher, ledger, pending: None, turn: 0, padding })
     }
@@ -98,7 +98,7 @@ impl<'a> Backlog<'a> {
         let is_taken = async || {
             let answer = self.publish().await;
             if answer.is_none() {
-                self.publisher = connect(cluster, &Options::nobody("publisher")).await.ok()?.0;
+                self.publisher = connect(cluster, &Options::anonymous("publisher")).await.ok()?.0;
             }
             (answer == Some(ReasonCode::Success)).then_some(())
         };
@@ -262,7 +262,7 @@ async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
     backlog.publish().await;
     // Each CONNECT is an entry of the log, which no reserve refuses.
     let have_ended = async || {
-        drop(Client::open(&cluster.local.address(0), &Options::nobody("late")).await);
+        drop(Client::open(&cluster.local.address(0), &Options::anonymous("late")).await);
         BROKERS.iter().all(|broker| cluster.has_said(*broker, "No space left")).then_some(())
     };
     until("each broker says that its volume is full", LIMIT, have_ended).await?;

@@ -38,7 +38,7 @@ const TOPICS: u64 = 256;
 
 /// Returns the options of a client with a durable session.
 pub(crate) fn durable(client_id: &str) -> Options {
-    Options { clean_start: false, ..Options::nobody(client_id) }
+    Options { clean_start: false, ..Options::anonymous(client_id) }
 }
 
 /// Returns the next packet; `None` if the connection has ended or the broker does not answer PINGREQ.
@@ -260,7 +260,7 @@ impl Load {
             let number = self.ledger.publish(&topic, true);
             let message = Publish { retain: true, ..numbered(&topic, QoS::AtLeastOnce, number)? };
             // The clean start ends the former session, and with it its subscription and its route.
-            let (mut writer, _) = self.connect(&Options::nobody("visitor"), None).await;
+            let (mut writer, _) = self.connect(&Options::anonymous("visitor"), None).await;
             let answer = ask(&mut writer, &Packet::Publish(message)).await;
             if !matches!(answer, Some(ReasonCode::Success | ReasonCode::NoMatchingSubscribers)) {
                 continue;

@@ -39,7 +39,7 @@ async fn lookups_fail(cluster: &Cluster, lookups: u64) -> Result<()> {
 }
 
 async fn resolve_late(cluster: &Cluster) -> Result<()> {
-    let (worker, dispatcher) = (durable("worker"), Options::nobody("dispatcher"));
+    let (worker, dispatcher) = (durable("worker"), Options::anonymous("dispatcher"));
     subscribe(&cluster.local.address(0), &worker).await?;
     publish_all(cluster.local.addresses(), dispatcher.clone(), 0..1).await?;
     restart_without_names(cluster).await?;

@@ -329,7 +329,7 @@ async fn publishes(target: &Target, attacker: usize, qos: QoS, retain: bool) -> 
 }
 
 async fn take_over(target: &Target, attacker: usize) -> Result<()> {
-    let options = Options { clean_start: false, from: target.from, ..Options::nobody("hostile-same") };
+    let options = Options { clean_start: false, from: target.from, ..Options::anonymous("hostile-same") };
     let (client, _) = Client::open(address(&target.streams, attacker)?, &options).await?;
     target.opened.fetch_add(1, Ordering::Relaxed);
     client.closed(Duration::from_secs(1)).await.map(drop)

@@ -45,7 +45,7 @@ const CLOSED_AFTER: Duration = Duration::from_secs(30);
 /// Connects ordinary clients, one after the other, so that the broker has the buffers that it keeps in ordinary service.
 async fn warm_up(address: &str) -> Result<()> {
     for number in 0..ORDINARY_CONNECTIONS {
-        Client::admitted(address, &Options::nobody(&format!("ordinary-{number}"))).await?.0.leave().await?;
+        Client::admitted(address, &Options::anonymous(&format!("ordinary-{number}"))).await?.0.leave().await?;
     }
     Ok(())
 }
@@ -74,7 +74,7 @@ async fn ten_thousand_hostile_connections_a_minute_leave_little_memory_behind() 
     let (pid, target) = (local.pid(0)?, Arc::new(target(&local, &authority).await?));
     // One ordinary client on each listener, for what a broker allocates once.
     for address in &target.streams {
-        Client::admitted(address, &Options::nobody("first")).await?.0.leave().await?;
+        Client::admitted(address, &Options::anonymous("first")).await?.0.leave().await?;
     }
     let is_long = time > SHORTEST;
     if is_long {

@@ -188,7 +188,7 @@ async fn work(local: &Local) -> Result<()> {
 }
 
 fn worker() -> Options {
-    Options { clean_start: false, ..Options::nobody("worker") }
+    Options { clean_start: false, ..Options::anonymous("worker") }
 }
 
 #[tokio::test]
@@ -237,7 +237,7 @@ async fn clients_that_reach_all_limits_do_not_exhaust_the_memory() -> Result<()>
 
 /// Retains [`LARGE_MESSAGES`] that repeat a character, on this many topics. Returns how many are taken.
 async fn retain_large(local: &Local, topics: usize, character: &str) -> Result<usize> {
-    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::nobody("publisher")).await?;
+    let (mut publisher, _) = Client::admitted(&local.address(0), &Options::anonymous("publisher")).await?;
     let (payload, mut taken) = (character.repeat(LARGE_BYTES), 0);
     for number in 0..LARGE_MESSAGES {
         taken += usize::from(!publisher.retain(&(number % topics).to_string(), &payload).await?.is_error());
@@ -252,7 +252,7 @@ async fn outrun_a_broker(local: &Local, topics: usize) -> Result<()> {
     let (pid, paused) = (local.pid(2)?, local.pause(2)?);
     // Each shard gets an entry.
     for number in 0..64 {
-        Client::anywhere(&[local.address(0)], &Options::nobody(&format!("visitor-{number}")), LIMIT).await?;
+        Client::anywhere(&[local.address(0)], &Options::anonymous(&format!("visitor-{number}")), LIMIT).await?;
     }
     // Beyond the 256 MiB of log that a leader keeps for an absent replica. A refused message is in the log too.
     for character in ["b", "c"] {
@@ -267,7 +267,7 @@ async fn outrun_a_broker(local: &Local, topics: usize) -> Result<()> {
     };
     wait::until("the broker has caught up", LIMIT, has_caught_up).await?;
     ensure!(local.pid(2)? == pid, "the broker was restarted");
-    let log = std::fs::read_to_string(local.config(2).with_file_name("log"))?;
+    let log = std::fs::read_to_string(local.log(2))?;
     let installed: Vec<_> = log.lines().filter(|line| line.contains("installed a snapshot")).collect();
     println!("{} snapshots are installed", installed.len());
     ensure!(installed.iter().any(|line| line.contains("retained")), "the retained group has needed no snapshot");
@@ -287,7 +287,7 @@ async fn a_broker_that_installs_a_snapshot_stays_within_its_memory() -> Result<(
     ensure!(taken > LARGE_MESSAGES * 4 / 5, "only {taken} messages are taken");
     outrun_a_broker(&local, LARGE_MESSAGES).await?;
 
-    let (mut reader, _) = Client::anywhere(&[local.address(2)], &Options::nobody("reader"), LIMIT).await?;
+    let (mut reader, _) = Client::anywhere(&[local.address(2)], &Options::anonymous("reader"), LIMIT).await?;
     for topic in [0, LARGE_MESSAGES / 2] {
         reader.subscribe(&topic.to_string()).await?;
         let (_, payload) = reader.message(LIMIT).await?.context("a retained message is missing")?;

@@ -66,7 +66,7 @@ async fn publishers_to_a_shard_without_a_majority_neither_exhaust_a_broker_nor_d
     std::fs::write(&file, Authority::new()?.manifest(5)? + probe::USER)?;
     let local = Local::start(&file, &folder.path().join("data"), free_ports(4)?).await?;
     wait::until("the shards are spread", LIMIT, async || shards_are_spread(&local).await?.then_some(())).await?;
-    let stuck = Options { clean_start: false, ..Options::nobody(STUCK) };
+    let stuck = Options { clean_start: false, ..Options::anonymous(STUCK) };
     let (mut subscriber, _) = Client::admitted(&local.address(0), &stuck).await?;
     subscriber.subscribe(STUCK).await?;
     subscriber.leave().await?;

@@ -113,7 +113,7 @@ impl Scene {
 
     /// Publishes on a connection of its own, which may be evicted.
     async fn publish_news(&self) -> Result<()> {
-        let (mut publisher, _) = Client::admitted(&self.local.address(0), &Options::nobody("publisher")).await?;
+        let (mut publisher, _) = Client::admitted(&self.local.address(0), &Options::anonymous("publisher")).await?;
         publisher.tell(NEWS, &"x".repeat(NEWS_BYTES)).await?;
         publisher.publish("none", "").await.map(drop)
     }
@@ -160,7 +160,7 @@ async fn attack(stall: Stall, limit: u64) -> Result<()> {
     println!("{stall:?}: {peak} MiB at the peak; {closed} of {count} connections are closed");
     ensure!(peak < limit, "the broker took {peak} of {limit} MiB");
     scene.work().await?;
-    let log = std::fs::read_to_string(scene.local.config(0).with_file_name("log"))?;
+    let log = std::fs::read_to_string(scene.local.log(0))?;
     ensure!(log.contains("connections hold too much memory"), "the attack has caused no eviction");
     drop(streams);
     scene.local.crash().await
@@ -216,7 +216,7 @@ async fn stalled_clients_are_evicted_while_a_larger_consumer_of_another_user_dra
     let (cgroup, job) = (Imitation::new()?, "x".repeat(100_000));
     let mut scene = Scene::start(cgroup.command()?, 256).await?;
     let _subscribers = scene.subscribers(false, SUBSCRIBERS as usize).await?;
-    let (mut dispatcher, _) = Client::admitted(&scene.local.address(0), &Options::nobody("dispatcher")).await?;
+    let (mut dispatcher, _) = Client::admitted(&scene.local.address(0), &Options::anonymous("dispatcher")).await?;
     for _ in 0..4 {
         scene.publish_news().await?;
     }

@@ -84,7 +84,7 @@ async fn all_are_served(clients: &mut [Client]) -> Result<()> {
 
 /// Returns whether the log of a broker has a new connection with this text.
 fn has_opened(local: &Local, ordinal: usize, text: &str) -> bool {
-    let log = std::fs::read_to_string(local.config(ordinal).with_file_name("log")).unwrap_or_default();
+    let log = std::fs::read_to_string(local.log(ordinal)).unwrap_or_default();
     log.lines().any(|line| line.contains("connection opened") && line.contains(text))
 }
 
@@ -130,7 +130,7 @@ async fn bans_and_rates_behind_haproxy_hit_the_address_of_the_client() -> Result
     let local = start(&file, folder.path()).await?;
     let address = reported(&local, "addresses/0")?;
     let is_answered = async |host: u8| {
-        let options = Options { from: Some(Ipv4Addr::new(127, 0, 0, host)), ..Options::nobody("a") };
+        let options = Options { from: Some(Ipv4Addr::new(127, 0, 0, host)), ..Options::anonymous("a") };
         Client::open(&address, &options).await.is_ok()
     };
     assert!(is_answered(3).await && !is_answered(2).await);
@@ -159,7 +159,7 @@ async fn haproxy_ends_tls_follows_the_certificate_and_sends_a_client_id_to_the_s
     for (position, (protocol, has_tls, has_web_socket)) in LISTENERS.into_iter().enumerate() {
         let to = reported(&local, &format!("addresses/{position}"))?;
         let address = tunnel(to, has_tls, has_web_socket, authority.client.clone()).await?;
-        clients.push(Client::admitted(&address, &Options::nobody(protocol)).await?.0);
+        clients.push(Client::admitted(&address, &Options::anonymous(protocol)).await?.0);
         tunnels.push(address);
     }
     // Not a multiple of three, with which brokers that take turns would get the same ids again.
@@ -168,7 +168,7 @@ async fn haproxy_ends_tls_follows_the_certificate_and_sends_a_client_id_to_the_s
         has_brokers(&local, 3.0).await?;
         for address in tunnels.iter().take(2) {
             for id in ids.iter().chain(&ids) {
-                Client::admitted(address, &Options::nobody(id)).await?.0.leave().await?;
+                Client::admitted(address, &Options::anonymous(id)).await?.0.leave().await?;
             }
         }
         anyhow::Ok(())

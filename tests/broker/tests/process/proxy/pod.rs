@@ -162,7 +162,7 @@ impl Pod {
     /// Connects once, without a second attempt.
     async fn connect(&self, id: &str) -> Result<Client> {
         let (client, answer) =
-            Client::open(&self.address, &Options::nobody(id)).await.context("a client is refused")?;
+            Client::open(&self.address, &Options::anonymous(id)).await.context("a client is refused")?;
         assert_eq!(answer.reason, covey_codec::ReasonCode::Success);
         Ok(client)
     }
@@ -240,7 +240,7 @@ async fn a_full_haproxy_answers_probes_and_closes_silent_sockets() -> Result<()>
     let bounds =
         [("maxconn 32800", "maxconn 42"), ("gt 32768", "gt 10"), (" 20s\n", " 3s\n"), ("default_backend", waits)];
     let pod = Pod::start(folder.path(), &bounds).await?;
-    let direct = Options { from: Some([127, 0, 0, 2].into()), ..Options::nobody("idle") };
+    let direct = Options { from: Some([127, 0, 0, 2].into()), ..Options::anonymous("idle") };
     let (idle, _) = Client::admitted(&pod.address, &direct).await?;
     let mut silent = vec![];
     for _ in 0..45 {
@@ -274,7 +274,7 @@ async fn silent_sockets_of_one_address_leave_room_in_haproxy_for_other_addresses
     let is_crowded =
         async || (metric(pod.http, "haproxy_process_current_connections").await.ok()? == [22.0]).then_some(());
     wait::until("the address has what it may have", SOON, is_crowded).await?;
-    let other = Options { from: Some([127, 0, 0, 2].into()), ..Options::nobody("other") };
+    let other = Options { from: Some([127, 0, 0, 2].into()), ..Options::anonymous("other") };
     Client::admitted(&pod.address, &other).await.map(drop)
 }
 

@@ -75,7 +75,7 @@ async fn fails_closed(kind: Kind, tables: &str, settings: &str, truncated: &'sta
     assert_eq!(queries(&local, "cached").await?, 0);
     Client::admitted(&local.address(0), &ann("c1")).await?;
     assert!(queries(&local, "cached").await? > 0);
-    let log = || std::fs::read_to_string(local.config(0).with_file_name("log")).unwrap_or_default();
+    let log = || std::fs::read_to_string(local.log(0)).unwrap_or_default();
     wait::until("the log says so", WITHIN, async || log().find("login answered from the cache")).await?;
     fault.send_replace(None);
     is_down(&local, 0).await?;
