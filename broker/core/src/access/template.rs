@@ -9,20 +9,12 @@ const USERNAME: &str = "{username}";
 const CLIENT_ID: &str = "{clientId}";
 
 /// The filter of a rule.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Template {
     /// Without placeholders.
     Plain(Filter),
-    /// With placeholders: the levels of the filter.
-    Levels(Vec<Level>),
-}
-
-/// A level of a filter: a text or a placeholder.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Level {
-    Text(Box<str>),
-    Username,
-    ClientId,
+    /// The text of a filter in which at least one level is a placeholder.
+    Placeholders(Box<str>),
 }
 
 /// The filter of a rule for one identity.
@@ -50,58 +42,38 @@ impl Filled<'_> {
 impl Template {
     /// Parses a filter; a whole level may be a placeholder.
     pub(super) fn parse(text: &str) -> Result<Self, topic::Error> {
-        let levels: Vec<Level> = text.split('/').map(Level::parse).collect();
-        if levels.iter().all(|level| matches!(level, Level::Text(_))) {
+        if !text.split('/').any(|level| matches!(level, USERNAME | CLIENT_ID)) {
             return Ok(Self::Plain(text.parse()?));
         }
         // The syntax does not depend on the names: an error with `x` in their place is an error with any name.
-        join(&levels, |_| Some("x")).unwrap_or_default().parse::<Filter>()?;
-        Ok(Self::Levels(levels))
+        text.replace(USERNAME, "x").replace(CLIENT_ID, "x").parse::<Filter>()?;
+        Ok(Self::Placeholders(text.into()))
     }
 
-    /// Returns the bytes that it has requested from the allocator. With many short levels that is many times the length of its text.
+    /// Returns the bytes that it has requested from the allocator.
     pub(super) fn bytes(&self) -> usize {
-        let text = |level: &Level| if let Level::Text(text) = level { text.len() } else { 0 };
         match self {
             Self::Plain(filter) => filter.as_str().len(),
-            Self::Levels(levels) => levels.capacity() * size_of::<Level>() + levels.iter().map(text).sum::<usize>(),
+            Self::Placeholders(text) => text.len(),
         }
     }
 
     /// Replaces the placeholders. If a name is not usable as a level, an allow rule matches nothing. In a deny rule its
     /// placeholders become `+`, so that no choice of a name evades the rule.
     pub(super) fn fill<'a>(&'a self, identity: Identity<'_>, effect: Effect) -> Filled<'a> {
-        let levels = match self {
+        let text = match self {
             Self::Plain(filter) => return Filled::Filter(Cow::Borrowed(filter)),
-            Self::Levels(levels) => levels,
+            Self::Placeholders(text) => text,
         };
-        let usable = |level: &Level| level.name(identity).filter(|name| is_one_level(name, effect));
+        let usable = |name| is_one_level(name, effect).then_some(name);
         let filter = |text: Option<String>| Some(Filled::Filter(Cow::Owned(text?.parse().ok()?)));
         match effect {
-            Effect::Allow => filter(join(levels, usable)).unwrap_or(Filled::Nothing),
+            Effect::Allow => filter(replace(text, identity, usable)).unwrap_or(Filled::Nothing),
             // A usable name stays, because a leading `+` does not match a name that begins with `$`.
-            Effect::Deny => filter(join(levels, |level| usable(level).or(Some("+"))))
+            Effect::Deny => filter(replace(text, identity, |name| usable(name).or(Some("+"))))
                 // The names make the filter too long.
-                .or_else(|| filter(join(levels, |_| Some("+"))))
+                .or_else(|| filter(replace(text, identity, |_| Some("+"))))
                 .unwrap_or(Filled::Everything),
-        }
-    }
-}
-
-impl Level {
-    fn parse(text: &str) -> Self {
-        match text {
-            USERNAME => Self::Username,
-            CLIENT_ID => Self::ClientId,
-            text => Self::Text(text.into()),
-        }
-    }
-
-    fn name<'a>(&self, identity: Identity<'a>) -> Option<&'a str> {
-        match self {
-            Self::Text(_) => None,
-            Self::Username => Some(identity.username),
-            Self::ClientId => Some(identity.client_id),
         }
     }
 }
@@ -114,15 +86,17 @@ fn is_one_level(name: &str, effect: Effect) -> bool {
     !(is_several || special && effect == Effect::Allow)
 }
 
-/// Returns the filter's text with the placeholders replaced by `fill`; `None` if `fill` returns `None` for one of
-/// them.
-fn join<'a>(levels: &'a [Level], fill: impl Fn(&Level) -> Option<&'a str>) -> Option<String> {
-    let levels: Option<Vec<&str>> = levels
-        .iter()
-        .map(|level| match level {
-            Level::Text(text) => Some(&**text),
-            placeholder => fill(placeholder),
-        })
-        .collect();
-    levels.map(|levels| levels.join("/"))
+/// Replaces each placeholder by the level that `level_for` returns for its name; `None` if it returns `None` for one of them.
+fn replace<'a>(text: &str, identity: Identity<'a>, level_for: impl Fn(&'a str) -> Option<&'a str>) -> Option<String> {
+    let mut filled = String::with_capacity(2 * text.len());
+    for level in text.split('/') {
+        filled.push_str(match level {
+            USERNAME => level_for(identity.username)?,
+            CLIENT_ID => level_for(identity.client_id)?,
+            level => level,
+        });
+        filled.push('/');
+    }
+    filled.pop();
+    Some(filled)
 }

@@ -116,10 +116,10 @@ async fn a_token_admits_a_client_until_it_ends() -> Result<()> {
     local.stop().await
 }
 
-/// The compiled rules of the token take about 1 MB for each of its connections.
+/// The compiled rules of the token take about 140 kB for each of its connections, because the client id is filled into each topic.
 #[tokio::test]
 async fn many_logins_with_the_rules_of_a_large_token_do_not_exhaust_the_memory() -> Result<()> {
-    const LIMIT_MIB: u64 = 512;
+    const LIMIT_MIB: u64 = 256;
     allow_many_sockets()?;
     let (folder, key) = (folder().await?, KeyPair::generate()?);
     let (file, limit) = (folder.path().join("cluster.yaml"), format!("limits: {{memory: {LIMIT_MIB}Mi}}"));
@@ -131,13 +131,13 @@ async fn many_logins_with_the_rules_of_a_large_token_do_not_exhaust_the_memory()
     let (address, pid) = (local.address(0), local.pid(0)?);
     let (mut ordinary, _) = Client::admitted(&address, &signed(&claims("line-7", "mqtt", 600), &key)?).await?;
 
-    let topic = |number| format!("{number}/${{username}}{}", "/".repeat(480));
+    let topic = |number| format!("{number}-${{clientid}}");
     let rule = |number| json!({"permission": "allow", "action": "all", "topic": topic(number)});
     let mut large = claims("line-8", "mqtt", 600);
-    *large.get_mut("acl").context("rules")? = (0..80).map(rule).collect();
+    *large.get_mut("acl").context("rules")? = (0..256).map(rule).collect();
     let (mut options, mut clients) = (signed(&large, &key)?, Vec::new());
-    for number in 0..700 {
-        options.client_id = format!("large-{number}");
+    for number in 0..2500 {
+        options.client_id = format!("{number:0>500}");
         clients.push(Client::admitted(&address, &options).await?);
     }
 

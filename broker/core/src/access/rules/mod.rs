@@ -23,7 +23,7 @@ pub enum Action {
     Subscribe,
 }
 
-/// Whether the broker disconnects a client when a deny rule refuses its action.
+/// The `onDenial` setting of a deny rule. It tells the broker what to do with the connection after a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnDenial {
     /// The broker keeps the connection open.
@@ -87,7 +87,7 @@ impl Decision {
 }
 
 /// All rules of one user.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
     /// In the order of the document: positions are rule numbers.
     rules: Vec<Rule>,
@@ -96,7 +96,7 @@ pub struct Rules {
 }
 
 /// A compiled rule. Its fields are those of [`RuleParts`].
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Rule {
     effect: Effect,
     publish: bool,

@@ -244,3 +244,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_rule_takes_little_more_memory_than_its_text() {
+    for topic in ["/".repeat(500), "{username}".to_owned() + &"/".repeat(490)] {
+        let mut compiled = None;
+        let held = allocation_counter::measure(|| compiled = Some(rules(&[(Effect::Allow, &topic)]))).bytes_current;
+        let estimate = i64::try_from(compiled.unwrap().bytes()).unwrap();
+        assert!(held < 1000 && (held - 100..=held).contains(&estimate), "{held} bytes, estimated as {estimate}");
+    }
+}
