@@ -180,13 +180,13 @@ fn is_shadowed(allow: &Entry, earlier: &[Entry], notes: &mut Notes<'_>) -> bool 
     for deny in earlier.iter().filter(|deny| deny.is_deny && deny.action == allow.action) {
         // In EMQX a wildcard matches a first level with $, and here it does not: the deny would not hold.
         let is_wider_there = allow.topic.starts_with('$') && deny.topic.split('/').next().is_some_and(is_open);
-        if is_wider_there && meet(&levels(&deny.topic), &levels(&allow.topic)) {
+        if is_wider_there && meet(&deny.topic, &allow.topic) {
             let text = format!("{:?} is left out, because line {} denies some of it", allow.topic, deny.line);
             notes(allow.line, &text);
             return true;
         }
         let is_same_flag = deny.retain.is_none() || deny.retain == allow.retain;
-        if is_same_flag && covers(&levels(&deny.topic), &levels(&allow.topic)) {
+        if is_same_flag && covers(&deny.topic, &allow.topic) {
             deny.tell_excess(notes);
             return true;
         }
@@ -196,8 +196,7 @@ fn is_shadowed(allow: &Entry, earlier: &[Entry], notes: &mut Notes<'_>) -> bool 
 
 /// Returns whether a later rule allows what the entry denies.
 fn is_needed(deny: &Entry, at: usize, entries: &[Entry], notes: &mut Notes<'_>) -> bool {
-    let own = levels(&deny.topic);
-    let allows = |other: &&Entry| !other.is_deny && other.action == deny.action && meet(&own, &levels(&other.topic));
+    let allows = |other: &&Entry| !other.is_deny && other.action == deny.action && meet(&deny.topic, &other.topic);
     if !entries.iter().skip(at + 1).any(|other| allows(&other)) {
         return false;
     }
@@ -212,30 +211,32 @@ fn is_needed(deny: &Entry, at: usize, entries: &[Entry], notes: &mut Notes<'_>) 
     true
 }
 
-fn levels(topic: &str) -> Vec<&str> {
-    topic.split('/').collect()
-}
-
 /// Returns whether a level can match several texts.
 fn is_open(level: &str) -> bool {
     matches!(level, "+" | "#" | "{username}" | "{clientId}")
 }
 
 /// Returns whether two filters can match the same topic.
-fn meet(one: &[&str], other: &[&str]) -> bool {
-    match (one, other) {
-        (["#"], _) | (_, ["#"]) | ([], []) => true,
-        ([a, one @ ..], [b, other @ ..]) => (a == b || is_open(a) || is_open(b)) && meet(one, other),
-        _ => false,
+fn meet(one: &str, other: &str) -> bool {
+    let (mut one, mut other) = (one.split('/'), other.split('/'));
+    loop {
+        match (one.next(), other.next()) {
+            (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
+            (Some(a), Some(b)) if a == b || is_open(a) || is_open(b) => {}
+            _ => return false,
+        }
     }
 }
 
 /// Returns whether the outer filter matches every topic that the inner one matches.
-fn covers(outer: &[&str], inner: &[&str]) -> bool {
-    match (outer, inner) {
-        (["#"], _) | ([], []) => true,
-        ([a, outer @ ..], [b, inner @ ..]) => (a == b || *a == "+" && *b != "#") && covers(outer, inner),
-        _ => false,
+fn covers(outer: &str, inner: &str) -> bool {
+    let (mut outer, mut inner) = (outer.split('/'), inner.split('/'));
+    loop {
+        match (outer.next(), inner.next()) {
+            (Some("#"), _) | (None, None) => return true,
+            (Some(a), Some(b)) if a == b || a == "+" && b != "#" => {}
+            _ => return false,
+        }
     }
 }
 
@@ -363,6 +364,10 @@ mod tests {
                 && is_match(&levels(&topic), &levels(request.topic))
         };
         rules.iter().find(matches).is_some_and(|rule| !rule.is_deny)
+    }
+
+    fn levels(topic: &str) -> Vec<&str> {
+        topic.split('/').collect()
     }
 
     fn is_match(filter: &[&str], topic: &[&str]) -> bool {
