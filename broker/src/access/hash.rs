@@ -56,6 +56,11 @@ impl Hash {
         found.is_some_and(|found| verify_slices_are_equal(&found, hash).is_ok()) && !password.is_empty()
     }
 
+    /// Returns the bytes that it takes on the heap.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<PasswordHash>() + self.0.salt.capacity() + self.0.hash.capacity()
+    }
+
     /// Returns the text, which differs between any two hashes of different passwords.
     pub(super) fn identity(&self) -> String {
         self.0.to_string()

@@ -1,6 +1,6 @@
 //! What was read of users, and the grants of connected clients.
 //!
-//! Invariant: the users in the cache have at most [`BYTES`] bytes as JSON. An entry whose grant a connection holds is not removed to
+//! Invariant: the entries are charged at most [`BYTES`] bytes. An entry whose grant a connection holds is not removed to
 //! make room.
 
 use std::collections::HashMap;
@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_contract::access::SharedUser;
 use covey_core::access::Rules;
 use covey_core::capacity::Shrink as _;
 use tokio::time::Instant;
@@ -16,12 +15,17 @@ use tokio::time::Instant;
 use crate::access::hash::Hash;
 use crate::access::user_source::{Client, Grant};
 
-/// Bytes of all users as JSON, with their keys: 20,000 clients with ten rules each.
-const BYTES: usize = 32 << 20;
+/// Bytes of memory for all entries: about 40,000 clients with ten topics each.
+const BYTES: usize = 64 << 20;
+/// Bytes that an entry is charged besides its texts and rules. More than half of the places of the map can be empty, and each
+/// of three `Arc`s has two counts.
+const ENTRY_BYTES: usize = 3 * size_of::<(Key, Entry)>() + size_of::<(Grant, Rules)>() + 6 * size_of::<usize>();
 /// Bytes that are freed besides the room for a new user, so that the cache is not searched for each one.
 const SPARE_BYTES: usize = 256 << 10;
-/// Bytes of outdated users from which one look at the cache forgets no more. A user is about a hundred allocations.
+/// Bytes of outdated users from which one look at the cache forgets no more.
 const FORGOTTEN_BYTES: usize = 1 << 20;
+/// Pause after a search that has found too little to forget. Such a search looks at every entry, which takes milliseconds.
+const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// Time until a user is read again that could not be read.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -39,16 +43,13 @@ impl Key {
         let (username, client_id) = (client.username.to_owned(), client.client_id.to_owned());
         Self { username, client_id, peer: client.peer.to_canonical() }
     }
-
-    fn bytes(&self) -> usize {
-        size_of::<(Self, Entry)>() + self.username.len() + self.client_id.len()
-    }
 }
 
 /// What was read of a user.
 pub(super) struct Entry {
     hash: Hash,
-    user: SharedUser,
+    /// Bytes that it is charged, with its key.
+    bytes: usize,
     read: Instant,
     /// When it is to be read again.
     due: Instant,
@@ -65,8 +66,10 @@ impl Entry {
 #[derive(Default)]
 pub(super) struct Cache {
     entries: HashMap<Key, Entry>,
-    /// Bytes of all keys and users.
+    /// Bytes that all entries are charged.
     bytes: usize,
+    /// When a search for room has last found too little.
+    exhausted: Option<Instant>,
 }
 
 impl Cache {
@@ -79,25 +82,19 @@ impl Cache {
     /// Keeps what was read of a client until it is `ttl` old. Returns the grant, and whether that of connected clients has
     /// changed. There is no grant if there is no room; one that a connected client has is then taken back, since its rules are
     /// no longer those in the database.
-    pub(super) fn put(
-        &mut self,
-        key: &Key,
-        hash: Hash,
-        (user, rules): (SharedUser, Rules),
-        ttl: Duration,
-    ) -> (Option<Arc<Grant>>, bool) {
-        let known = self.entries.get(key).map(|entry| (entry.user.clone(), entry.grant.clone()));
-        let former = known.as_ref().map_or(0, |(user, _)| key.bytes() + user.bytes());
-        let bytes = key.bytes() + user.bytes();
+    pub(super) fn put(&mut self, key: &Key, hash: Hash, rules: Rules, ttl: Duration) -> (Option<Arc<Grant>>, bool) {
+        let known = self.entries.get(key).map(|entry| (entry.bytes, entry.grant.clone()));
+        let former = known.as_ref().map_or(0, |(bytes, _)| *bytes);
+        let bytes = ENTRY_BYTES + key.username.len() + key.client_id.len() + hash.bytes() + rules.bytes();
         if self.bytes - former + bytes > BYTES {
-            self.forget_unused(self.bytes - former + bytes - BYTES + SPARE_BYTES, |other, _| other != key);
+            self.make_room(self.bytes - former + bytes - BYTES + SPARE_BYTES, key);
         }
         if self.bytes - former + bytes > BYTES {
             self.revoke(key);
             return (None, known.is_some());
         }
         self.bytes = self.bytes - former + bytes;
-        let is_changed = known.as_ref().is_some_and(|(known, _)| *known != user);
+        let is_changed = known.as_ref().is_some_and(|(_, grant)| grant.rules().as_deref() != Some(&rules));
         let grant = match known {
             Some((_, grant)) => {
                 if is_changed {
@@ -108,7 +105,7 @@ impl Cache {
             None => Grant::new(rules),
         };
         let (read, due) = (Instant::now(), Instant::now() + ttl);
-        self.entries.insert(key.clone(), Entry { hash, user, read, due, grant: grant.clone() });
+        self.entries.insert(key.clone(), Entry { hash, bytes, read, due, grant: grant.clone() });
         (Some(grant), is_changed)
     }
 
@@ -133,16 +130,25 @@ impl Cache {
     /// Takes back the grant of a client whose user is gone, or has no room.
     pub(super) fn revoke(&mut self, key: &Key) {
         if let Some(entry) = self.entries.remove(key) {
-            self.bytes -= key.bytes() + entry.user.bytes();
+            self.bytes -= entry.bytes;
             entry.grant.set(None);
+        }
+    }
+
+    /// Tries to free `bytes` for the entry of `key`, unless that has just failed.
+    fn make_room(&mut self, bytes: usize, key: &Key) {
+        if self.exhausted.is_none_or(|exhausted| exhausted.elapsed() >= SEARCH_PAUSE) {
+            let before = self.bytes;
+            self.forget_unused(bytes, |other, _| other != key);
+            self.exhausted = (before - self.bytes < bytes).then(Instant::now);
         }
     }
 
     /// Forgets entries that no connection uses and that `may_go`, until they have had `bytes` together.
     fn forget_unused(&mut self, bytes: usize, may_go: impl Fn(&Key, &Entry) -> bool) {
         let mut freed = 0;
-        for (key, entry) in self.entries.extract_if(|key, entry| may_go(key, entry) && !entry.is_used()) {
-            freed += key.bytes() + entry.user.bytes();
+        for (_, entry) in self.entries.extract_if(|key, entry| may_go(key, entry) && !entry.is_used()) {
+            freed += entry.bytes;
             if freed >= bytes {
                 break;
             }
@@ -154,9 +160,9 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use covey_contract::access::User;
-
     use super::*;
+    use crate::access::emqx::superuser;
+    use crate::access::users::compile_rules;
 
     const TTL: Duration = Duration::from_mins(1);
 
@@ -164,11 +170,17 @@ mod tests {
         Key { username: "ann".into(), client_id: format!("c{number}"), peer: [192, 0, 2, 1].into() }
     }
 
-    /// Keeps a user whose source has this many bytes.
-    fn put(cache: &mut Cache, number: usize, bytes: usize) -> (Option<Arc<Grant>>, bool) {
+    fn put_topics(cache: &mut Cache, number: usize, topics: Vec<String>) -> (Option<Arc<Grant>>, bool) {
         let hash = Hash::new("$md5$salt=prefix$$AP8A/wD/AP8A/wD/AP8A/w").unwrap();
-        let user = User { source: "x".repeat(bytes), ..User::anonymous(vec![]) };
-        cache.put(&key(number), hash, (user.into(), Rules::default()), TTL)
+        let mut user = superuser("ann");
+        user.rules[0].topics = topics;
+        cache.put(&key(number), hash, compile_rules(&user).unwrap(), TTL)
+    }
+
+    /// Keeps a user whose topics have this many bytes.
+    fn put(cache: &mut Cache, number: usize, bytes: usize) -> (Option<Arc<Grant>>, bool) {
+        let lengths = (0..bytes).step_by(60_000).map(|before| (bytes - before).min(60_000));
+        put_topics(cache, number, lengths.map(|length| "x".repeat(length)).collect())
     }
 
     #[tokio::test(start_paused = true)]
@@ -179,7 +191,7 @@ mod tests {
         assert!(cache.fresh(&key(1), TTL).is_some() && cache.due().is_empty());
         tokio::time::advance(TTL).await;
         assert!(cache.fresh(&key(1), TTL).is_none());
-        assert_eq!(cache.due(), [key(1)], "nobody uses the other one");
+        assert_eq!(cache.due(), [key(1)], "no connection uses the other one");
         cache.postpone(&key(1));
         assert!(cache.due().is_empty() && cache.fresh(&key(1), TTL).is_none());
         let (same, is_changed) = put(&mut cache, 1, 10);
@@ -190,7 +202,7 @@ mod tests {
         assert_eq!((cache.entries.len(), cache.bytes), (0, 0));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn memory_is_bounded_and_connected_clients_keep_their_place() {
         let mut cache = Cache::default();
         let quarter = BYTES / 4;
@@ -202,14 +214,39 @@ mod tests {
         assert!(put(&mut cache, 6, quarter * 2).0.is_none());
         assert!((0..3).all(|number| cache.fresh(&key(number), TTL).is_some()));
         used.clear();
+        assert!(put(&mut cache, 6, quarter * 2).0.is_none(), "each refused login would search the whole cache");
+        tokio::time::advance(SEARCH_PAUSE).await;
         assert!(put(&mut cache, 6, quarter * 2).0.is_some());
         assert!(cache.bytes <= BYTES);
+    }
+
+    #[tokio::test]
+    async fn a_full_cache_holds_about_its_limit() {
+        for topics in [vec![], vec!["a/{clientId}".to_owned(); 10], vec!["{clientId}".to_owned() + &"/".repeat(490)]] {
+            let mut cache = Cache::default();
+            let held = allocation_counter::measure(|| {
+                for number in 0..150_000 {
+                    put_topics(&mut cache, number, topics.clone());
+                }
+            });
+            let held = usize::try_from(held.bytes_current).unwrap();
+            assert!((BYTES / 2..=BYTES).contains(&held), "{} MiB for {topics:?}", held >> 20);
+        }
+    }
+
+    #[tokio::test]
+    async fn forty_thousand_connected_clients_with_ten_topics_have_room() {
+        let mut cache = Cache::default();
+        let topics: Vec<String> = (0..10).map(|number| format!("site/{{clientId}}/sensor/{number}")).collect();
+        let grants: Vec<_> =
+            (0..40_000).filter_map(|number| put_topics(&mut cache, number, topics.clone()).0).collect();
+        assert_eq!(grants.len(), 40_000);
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_step_forgets_only_a_part_of_a_full_cache() {
         let mut cache = Cache::default();
-        for number in 0..25_000 {
+        for number in 0..50_000 {
             let before = cache.entries.len();
             put(&mut cache, number, 1400).0.unwrap();
             assert!(cache.entries.len() + 200 > before && cache.bytes <= BYTES, "{number}");

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_contract::access::{MAX_PASSWORD_BYTES, SharedUser};
+use covey_contract::access::{MAX_PASSWORD_BYTES, SharedUser, User};
 use covey_contract::config::{Credentials, Sql as Settings};
 use covey_core::access::Rules;
 use covey_sql::{CONNECTIONS, Database, Error, Query, Table, Values};
@@ -110,9 +110,9 @@ impl Sql {
         compared?;
         let hash = found.hash.as_ref().map_err(|_| Refused::Wrong)?;
         let turn = self.remote.turn().await?;
-        let ruled = self.rules(&key, found.is_superuser).await?;
+        let (_, rules) = self.rules(&key, found.is_superuser).await?;
         drop(turn);
-        let (grant, is_changed) = self.cache.lock().put(&key, hash.clone(), ruled, self.settings.cache_ttl);
+        let (grant, is_changed) = self.cache.lock().put(&key, hash.clone(), rules, self.settings.cache_ttl);
         if is_changed {
             self.context.announce();
         }
@@ -164,13 +164,13 @@ impl Sql {
     }
 
     /// Reads the rules of a client.
-    async fn rules(&self, client: &Key, is_superuser: bool) -> Result<(SharedUser, Rules), Refused> {
+    async fn rules(&self, client: &Key, is_superuser: bool) -> Result<(User, Rules), Refused> {
         let ruled = if is_superuser && self.settings.superusers {
             Ok(emqx::superuser(&client.username))
         } else {
             rows::ruled(&self.ask(&self.acl_query, client).await?, client)
         };
-        let compiled = ruled.and_then(|user| compile_rules(&user).map(|rules| (SharedUser::from(user), rules)));
+        let compiled = ruled.and_then(|user| compile_rules(&user).map(|rules| (user, rules)));
         compiled.map_err(|problem| {
             log_refusal!(client.username, problem = problem, "the rules of a user in the database cannot be used");
             Refused::Unavailable
@@ -250,7 +250,7 @@ impl Sql {
     /// Reads a client again. Returns whether its rules have changed, or were taken back because the user is gone.
     async fn renew(&self, client: &Key) -> bool {
         match self.read(client).await {
-            Ok(Some((hash, ruled))) => self.cache.lock().put(client, hash, ruled, self.settings.cache_ttl).1,
+            Ok(Some((hash, (_, rules)))) => self.cache.lock().put(client, hash, rules, self.settings.cache_ttl).1,
             Ok(None) => {
                 self.cache.lock().revoke(client);
                 true
@@ -263,7 +263,7 @@ impl Sql {
     }
 
     /// Reads everything about a client. `None` if its user is gone or no longer has a password.
-    async fn read(&self, client: &Key) -> Result<Option<(Hash, (SharedUser, Rules))>, Refused> {
+    async fn read(&self, client: &Key) -> Result<Option<(Hash, (User, Rules))>, Refused> {
         let Some(Found { hash: Ok(hash), is_superuser }) = self.find(client).await? else { return Ok(None) };
         Ok(Some((hash, self.rules(client, is_superuser).await?)))
     }
@@ -299,7 +299,7 @@ impl UserSource for Sql {
                 return Ok(None);
             }
             let _turn = self.remote.turn().await?;
-            Ok(self.read(&Key::of(&client)).await?.map(|(_, (user, _))| user))
+            Ok(self.read(&Key::of(&client)).await?.map(|(_, (user, _))| user.into()))
         })
     }
 
