@@ -18,6 +18,8 @@ use crate::Collected;
 /// Most operations that a leader puts into an entry.
 const MAX_OPERATIONS: usize = 256;
 const DEEP: &str = "a/a/a/a/a/a/a/a";
+/// Limit of the subscriptions of a shard, with 8 shards and 1 GiB of memory.
+const SUBSCRIPTION_BYTES: u64 = 32 << 20;
 const NODE: NodeId = NodeId::new(1);
 
 /// Applies the operations, and returns the times of the longest entry and of all.
@@ -150,5 +152,22 @@ pub(crate) fn report() {
     measure("their session ends instead", |part| (backlog(part), claims(1, 1)));
     measure("the node of 12,500 sessions is down", |_| {
         (vec![claims(12_500, 0)], vec![Operation::NodeDown { node: NODE, epoch: NodeEpoch::FIRST }])
+    });
+    report_long_filters();
+}
+
+/// Measures filters of tens of kilobytes, as many as [`SUBSCRIPTION_BYTES`] has room for.
+fn report_long_filters() {
+    let limit = || vec![Operation::LimitSubscriptions { bytes: SUBSCRIPTION_BYTES }];
+    measure("a retained message for 240 sessions that await a filter of 32,000 levels", |part| {
+        let filters = |_| vec!["a/#".into(), "a/".repeat(32_000) + "x"];
+        let message = messages(1, &("a/".repeat(32_000) + "y"), Some(1));
+        (vec![limit(), claims(240, 0), subscribes(240, part, filters)], message)
+    });
+    let long = |client: u64| vec![format!("{client}/{}{}", "a/".repeat(16), "y".repeat(65_000))];
+    let branches = |long: u64| (0..=16).map(move |depth| format!("{long}/{}b", "a/".repeat(depth)));
+    measure("1,088 short filters branch off from 64 that end in a level of 65,000 bytes", |part| {
+        let measured = subscribes(1, part, |_| (1..=64).flat_map(branches).collect());
+        (vec![limit(), claims(64, 0), subscribes(64, part, long)], measured)
     });
 }

@@ -6,16 +6,17 @@
 //!
 //! The first is worse. So positions leave half of the room to live copies, and only connected sessions keep live copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::session::SessionId;
+use super::command::Publication;
+use super::session::{Session, SessionId};
 use super::state::ShardState;
 use crate::capacity::Shrink as _;
 use crate::live_copies::{LiveIndexes, TOPIC_BYTES};
-use crate::subscriptions::Options;
-use crate::topic::SplitName;
+use crate::subscriptions::{Matches, Options};
+use crate::topic::Name;
 
 /// Most bytes of the live copies of a session, and of its positions.
 const SESSION_BYTES: usize = 1 << 20;
@@ -49,6 +50,15 @@ pub(super) struct Awaited {
 
 /// Value of a row `u`: the options of a subscription, and the fields of [`Awaited`] while retained messages are to come.
 pub(super) type StoredSubscription = (Options, Option<(LiveIndexes, Option<Box<str>>)>);
+
+/// The live copy of a retained message.
+struct LiveCopy<'a> {
+    topic: &'a str,
+    /// Its retained index.
+    index: u64,
+    /// The filters that match it, of the sessions that note it. The tree finds them once, since many sessions can share a long one.
+    filters: BTreeSet<Vec<u8>>,
+}
 
 impl Awaited {
     pub(super) fn bytes(&self) -> usize {
@@ -136,19 +146,18 @@ impl Awaiting {
     /// needs room for that many bytes besides its topic.
     fn note_live_copy(
         &mut self,
-        name: &SplitName<'_>,
-        index: u64,
+        copy: &LiveCopy<'_>,
         limit: usize,
         overhead: Option<usize>,
         mut changed: impl FnMut(&str),
     ) {
-        let topic = name.as_str();
+        let LiveCopy { topic, index, filters } = copy;
         for (filter, Awaited { live, .. }) in &mut self.filters {
             let others = self.bytes - self.position_bytes - live.bytes();
             // It would be copied and removed again, for each of thousands of filters.
             let overhead = overhead.map(|bytes| if live.len() == 0 { bytes } else { 0 });
             let is_too_large = overhead.is_some_and(|overhead| others + topic.len() + overhead > limit);
-            if !is_too_large && name.is_matched_by(filter.as_bytes()) && live.note(topic, index) {
+            if !is_too_large && filters.contains(filter.as_bytes()) && live.note(topic, *index) {
                 if others + live.bytes() > limit {
                     live.shrink_to(limit.saturating_sub(others) / 2);
                 }
@@ -156,6 +165,14 @@ impl Awaiting {
                 changed(filter);
             }
         }
+    }
+}
+
+impl Session {
+    /// Returns whether the session notes live copies. Without a holder no retained messages are read for it, and what is read after the
+    /// next claim is not older than a copy that comes now.
+    pub(super) fn notes_live_copies(&self) -> bool {
+        self.profile.holder.is_some() && !self.awaiting.is_empty()
     }
 }
 
@@ -183,11 +200,24 @@ impl ShardState {
         });
     }
 
-    /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
-    pub(super) fn note_live_copy(&mut self, id: SessionId, name: &SplitName<'_>, index: u64) {
-        // Without a holder no retained messages are read for the session; what is read after the next claim is not
-        // older than this message.
-        let Some(session) = self.sessions.get(&id).filter(|session| session.profile.holder.is_some()) else { return };
+    /// Notes a message with the retain flag for those of its sessions that still await retained messages.
+    pub(super) fn note_live_copies(&mut self, message: &Publication, matches: &Matches<SessionId>) {
+        let Some(index) = message.retained_index else { return };
+        let is_noting = |id: &SessionId| self.sessions.get(id).is_some_and(|session| session.notes_live_copies());
+        let noting: Vec<SessionId> = matches.iter().map(|(id, _)| *id).filter(is_noting).collect();
+        if !noting.is_empty()
+            && let Ok(name) = Name::borrowed(&message.topic)
+        {
+            let filters = self.tree.matching_filters(&name, |id| noting.binary_search(id).is_ok());
+            let copy = LiveCopy { topic: &message.topic, index, filters };
+            for id in noting {
+                self.note_live_copy(id, &copy);
+            }
+        }
+    }
+
+    fn note_live_copy(&mut self, id: SessionId, copy: &LiveCopy<'_>) {
+        let Some(session) = self.sessions.get(&id) else { return };
         let is_bounded = self.has_bounded_filters();
         let limit = if is_bounded {
             let own = session.awaiting.bytes - session.awaiting.position_bytes;
@@ -200,9 +230,7 @@ impl ShardState {
         };
         // A note that is removed at once changes no state, except that it gives inline filters their rows. All builds have to do that.
         let overhead = is_bounded.then_some(if session.has_inline_filters { 0 } else { TOPIC_BYTES });
-        if !session.awaiting.is_empty() {
-            self.change_notes(id, |awaiting, changed| awaiting.note_live_copy(name, index, limit, overhead, changed));
-        }
+        self.change_notes(id, |awaiting, changed| awaiting.note_live_copy(copy, limit, overhead, changed));
     }
 
     /// Forgets the live copies of a session that has lost its holder. What is read after the next claim is not older than they are.

@@ -11,7 +11,7 @@ use super::session::{SessionId, Slot, slot_key};
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
 use crate::subscriptions::{self, Match, Matches};
-use crate::topic::{Name, SplitName};
+use crate::topic::Name;
 
 /// Format level from which a shard applies [`Operation::Refuse`](super::Operation::Refuse), and forgets the number of a QoS 2 publish
 /// that has matched nothing.
@@ -132,18 +132,6 @@ impl ShardState {
         // QoS 0 is not logged: those subscriptions are served by `qos0_matches`.
         matches.retain(|(_, matched)| matched.qos.min(message.qos) > QoS::AtMostOnce);
         matches
-    }
-
-    /// Notes a message with the retain flag for those of its sessions that still await retained messages.
-    fn note_live_copies(&mut self, message: &Publication, matches: &Matches<SessionId>) {
-        if let Some(index) = message.retained_index
-            && let Ok(name) = Name::borrowed(&message.topic)
-        {
-            let name = SplitName::new(&name);
-            for (id, _) in matches {
-                self.note_live_copy(*id, &name, index);
-            }
-        }
     }
 
     /// Appends the message to every matching inbox that has room; returns the number of those. `is_retained` marks a retained

@@ -92,7 +92,7 @@ impl ShardState {
     }
 
     /// Counts the steps of the match of a message, and the subscriptions that it finds. A retained one that is queued for a connected
-    /// session is also compared with each of its subscriptions that awaits retained messages.
+    /// session that awaits retained messages is matched again, and each awaited filter is looked up in the result.
     fn matching_work(&self, message: &Publication) -> usize {
         let Ok(name) = Name::borrowed(&message.topic) else { return 0 };
         let (mut matches, mut awaiting) = (0, BTreeMap::new());
@@ -100,14 +100,14 @@ impl ShardState {
             matches += 1;
             if message.retained_index.is_some()
                 && options.qos > QoS::AtMostOnce
-                && let Some(session) = self.sessions.get(id).filter(|session| session.profile.holder.is_some())
-                && !session.awaiting.is_empty()
+                && let Some(session) = self.sessions.get(id).filter(|session| session.notes_live_copies())
             {
                 let bytes = session.filter_bytes + session.awaiting.bytes() + message.topic.len();
                 awaiting.insert(*id, session.awaiting.len() + bytes / FILTER_BYTES_PER_WORK);
             }
         });
-        steps / STEPS_PER_WORK + matches + awaiting.values().sum::<usize>()
+        let walks = if awaiting.is_empty() { 1 } else { 2 };
+        walks * steps / STEPS_PER_WORK + matches + awaiting.values().sum::<usize>()
     }
 }
 

@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::rows::Metered;
-use crate::topic::any::{fastest, wildcards};
+use crate::topic::any::wildcards;
 
 const ROOMY: Limits = Limits { messages: 100_000, bytes: 1 << 30, subscriptions: 10_000 };
 
 impl Shard {
-    fn upgraded() -> Self {
+    pub(super) fn upgraded() -> Self {
         let mut shard = Self::default();
         shard.apply(Operation::Upgrade { level: BOUNDED_ENTRIES });
         shard
@@ -395,29 +395,6 @@ fn the_work_of_an_operation_grows_with_the_bytes_of_its_filters() {
     ] {
         assert!(shard.state.work(&operation) > ENTRY_WORK, "it must have an entry of its own");
     }
-}
-
-#[test]
-fn a_deep_topic_is_split_once_however_many_sessions_await_retained_messages() {
-    let mut shard = Shard::upgraded();
-    for number in 0..300 {
-        let client = format!("c{number}");
-        let owner = shard.claim(&client, 60, number + 1).owner;
-        shard.subscribe(&client, owner, "#", QoS::AtLeastOnce);
-        let (client, filter) = (client.as_str(), "#".into());
-        shard.apply(Operation::DeliverRetained { client: client.into(), owner, filter, messages: vec![], last: true });
-        shard.subscribe(client, owner, "awaited", QoS::AtLeastOnce);
-    }
-    let mut time = |topic: &str, retained_index| {
-        fastest(|| {
-            shard.number += 1;
-            let publication = Publication { retained_index, ..publication(topic, String::new()) };
-            shard.apply(Operation::Enqueue(Enqueue { sender: sender(9, shard.number), publication }));
-        })
-    };
-    let deep = "/".repeat(65_535);
-    let (live, retained) = (time(&deep, None), time(&deep, Some(1)));
-    assert!(retained < live * 20, "{retained:?} against {live:?}");
 }
 
 #[test]

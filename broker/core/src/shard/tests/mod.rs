@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod awaiting;
 mod claims;
 mod cost;
 mod lifetime;

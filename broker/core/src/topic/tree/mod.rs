@@ -5,7 +5,7 @@
 //! nodes deep, so walking and dropping are loops. Invariant: a node other than the root has a value or at least two children.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
@@ -54,6 +54,15 @@ struct Child<K, V> {
     /// Hash of the first level of its label.
     hash: u64,
     node: Box<Node<K, V>>,
+}
+
+/// A node that a match has reached, with those of its values whose filter matches the name.
+struct Visit<'a, K, V> {
+    /// Number of its ancestors; 0 for the root.
+    depth: usize,
+    label: &'a [u8],
+    below: Option<&'a BTreeMap<K, V>>,
+    exact: Option<&'a BTreeMap<K, V>>,
 }
 
 /// A level of a name, which is hashed when a lookup first needs that.
@@ -322,36 +331,61 @@ impl<K: Ord, V> Tree<K, V> {
     /// Calls `visit` for every value whose filter matches `name`. A key with several matching filters is visited once
     /// for each. Returns the steps that it took: the levels of filters that it compared with the name, long ones several times.
     pub fn matches<'a>(&'a self, name: &Name<impl AsRef<str>>, mut visit: impl FnMut(&'a K, &'a V)) -> usize {
-        if self.is_empty() {
-            return 0;
-        }
-        let mut visit_all = |values: &'a BTreeMap<K, V>| {
-            if !values.is_empty() {
+        let mut visit_all = |values: Option<&'a BTreeMap<K, V>>| {
+            if let Some(values) = values.filter(|values| !values.is_empty()) {
                 for (key, value) in values {
                     visit(key, value);
                 }
             }
         };
+        self.walk(name, |node| {
+            visit_all(node.below);
+            visit_all(node.exact);
+        })
+    }
+
+    /// Returns the filters that match `name` and have a key that `is_wanted`.
+    pub fn matching_filters(&self, name: &Name<impl AsRef<str>>, is_wanted: impl Fn(&K) -> bool) -> BTreeSet<Vec<u8>> {
+        let (mut filters, mut labels) = (BTreeSet::new(), Vec::new());
+        self.walk(name, |node| {
+            if let Some(ancestors) = node.depth.checked_sub(1) {
+                labels.truncate(ancestors);
+                labels.push(node.label);
+            }
+            let has_wanted =
+                |values: Option<&BTreeMap<K, V>>| values.is_some_and(|values| values.keys().any(&is_wanted));
+            if has_wanted(node.exact) {
+                filters.insert(labels.join(&b'/'));
+            }
+            if has_wanted(node.below) {
+                labels.push(b"#");
+                filters.insert(labels.join(&b'/'));
+            }
+        });
+        filters
+    }
+
+    /// Visits the nodes on the paths that match `name`, depth first. Returns the steps that it took.
+    fn walk<'a>(&'a self, name: &Name<impl AsRef<str>>, mut visit: impl FnMut(Visit<'a, K, V>)) -> usize {
+        if self.is_empty() {
+            return 0;
+        }
         // Split and hashed once: thousands of nodes may look at the same level, which may be long.
         let mut levels = SmallVec::<[_; INLINE_LEVELS]>::new();
         levels.extend(name.levels().map(Level::new));
         // Each node is reached by one path of levels, so it is visited at most once.
         let (mut open, mut steps) = (SmallVec::<[_; INLINE_LEVELS]>::new(), 0);
-        open.push((&self.root, levels.as_slice()));
-        while let Some((node, rest)) = open.pop() {
+        open.push((&self.root, 0, levels.as_slice()));
+        while let Some((node, depth, rest)) = open.pop() {
             // Filters that begin with a wildcard are children of the root [MQTT-4.7.2-1].
-            let wildcards = !std::ptr::eq(node, &raw const self.root) || !name.is_reserved();
-            if wildcards {
-                visit_all(&node.below);
-            }
-            let Some(level) = rest.first() else {
-                visit_all(&node.exact);
-                continue;
-            };
+            let wildcards = depth > 0 || !name.is_reserved();
+            let (below, exact) = (wildcards.then_some(&node.below), rest.is_empty().then_some(&node.exact));
+            visit(Visit { depth, label: &node.label, below, exact });
+            let Some(level) = rest.first() else { continue };
             let plus = node.plus.as_deref().filter(|_| wildcards);
             for child in node.literal_child(&self.hasher, level).into_iter().chain(plus) {
                 if let Some(rest) = follow(&child.label, rest, &mut steps) {
-                    open.push((child, rest));
+                    open.push((child, depth + 1, rest));
                 }
             }
         }
@@ -374,11 +408,10 @@ fn split_common<'a>(label: &[u8], path: &'a [u8]) -> (usize, bool, Option<&'a [u
     let mut label_rest = Some(label);
     let mut path_rest = Some(path);
     while let (Some(mine), Some(theirs)) = (label_rest, path_rest) {
-        let ((mine, more_label), (theirs, more_path)) = (split_level(mine), split_level(theirs));
-        if mine != theirs {
-            break;
-        }
-        label_rest = more_label;
+        // The level of the label is not searched for its end: it can be long, and the path short.
+        let (level, more_path) = split_level(theirs);
+        let Some(after) = strip_level(mine, level) else { break };
+        label_rest = after.get(1..);
         path_rest = more_path;
     }
     let common = label_rest.map_or(label.len(), |rest| label.len().saturating_sub(rest.len() + 1));

@@ -65,6 +65,9 @@ proptest! {
                 .collect();
             naive.sort_unstable();
             prop_assert_eq!(matched(&tree, &name), naive, "{:?}", name);
+            let wanted = list.keys().filter(|(filter, key)| *key > 0 && filter.matches(&name));
+            let wanted: BTreeSet<_> = wanted.map(|(filter, _)| filter.as_bytes().to_vec()).collect();
+            prop_assert_eq!(tree.matching_filters(&name, |key| *key > 0), wanted, "{:?}", name);
         }
         for ((filter, key), value) in &list {
             prop_assert_eq!(tree.values(filter).and_then(|values| values.get(key)), Some(value));

@@ -21,6 +21,8 @@ use super::queue::Queue;
 
 /// Most filters with which a live copy is compared. A session in which more await retained messages notes every copy.
 const COMPARED_FILTERS: usize = 8;
+/// Most bytes of such a filter. A longer one counts as matching: thousands of sessions can have it, and a needless note does no harm.
+const COMPARED_BYTES: usize = 256;
 /// Requests for retained messages above which a repeated SUBSCRIBE joins the one before it.
 const MAX_REQUESTS: usize = 1000;
 /// Bytes of memory that a repeated request or a live copy takes.
@@ -267,8 +269,8 @@ impl TransientSession {
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
     pub(crate) fn note_live_copy(&mut self, copy: &LiveCopy<'_>) {
-        let mut filters = self.awaiting.keys();
-        if filters.len() > COMPARED_FILTERS || filters.any(|filter| copy.name.is_matched_by(filter.as_bytes())) {
+        let may_match = |filter: &MqttStr| filter.len() > COMPARED_BYTES || copy.name.is_matched_by(filter.as_bytes());
+        if self.awaiting.len() > COMPARED_FILTERS || self.awaiting.keys().any(may_match) {
             self.live.get_or_insert_default().note(copy);
             self.charge_records();
         }

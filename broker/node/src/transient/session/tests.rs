@@ -143,6 +143,18 @@ fn a_subscribe_gets_the_message_whose_live_copy_was_matched_without_it_3_3_1_9()
     assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
 }
 
+/// Thousands of sessions can have the same long filter, and a comparison with each would take a tenth of a second.
+#[test]
+fn a_live_copy_is_compared_with_short_filters_only() {
+    let filters = Filters::with_limit(u64::MAX);
+    let is_noted = |filter: &str| {
+        let (mut session, _, _) = subscribed(&filters, filter);
+        note(&mut session, &filters, "other", 1);
+        session.live.is_some()
+    };
+    assert!(!is_noted("a/b") && is_noted(&"a/".repeat(32_000)));
+}
+
 #[test]
 fn one_task_serves_all_requests_and_their_number_is_bounded() {
     let filters = Filters::with_limit(u64::MAX);
