@@ -83,10 +83,13 @@ impl Cache {
     /// changed. There is no grant if there is no room; one that a connected client has is then taken back, since its rules are
     /// no longer those in the database.
     pub(super) fn put(&mut self, key: &Key, hash: Hash, rules: Rules, ttl: Duration) -> (Option<Arc<Grant>>, bool) {
+        let is_connected = self.entries.get(key).is_some_and(Entry::is_used);
         let known = self.entries.get(key).map(|entry| (entry.bytes, entry.grant.clone()));
         let former = known.as_ref().map_or(0, |(bytes, _)| *bytes);
         let bytes = ENTRY_BYTES + key.username.len() + key.client_id.len() + hash.bytes() + rules.bytes();
-        if self.bytes - former + bytes > BYTES {
+        // A refused login is repeated, but a connected client without room is disconnected.
+        let may_search = is_connected || self.exhausted.is_none_or(|exhausted| exhausted.elapsed() >= SEARCH_PAUSE);
+        if self.bytes - former + bytes > BYTES && may_search {
             self.make_room(self.bytes - former + bytes - BYTES + SPARE_BYTES, key);
         }
         if self.bytes - former + bytes > BYTES {
@@ -135,13 +138,11 @@ impl Cache {
         }
     }
 
-    /// Tries to free `bytes` for the entry of `key`, unless that has just failed.
+    /// Tries to free `bytes` for the entry of `key`.
     fn make_room(&mut self, bytes: usize, key: &Key) {
-        if self.exhausted.is_none_or(|exhausted| exhausted.elapsed() >= SEARCH_PAUSE) {
-            let before = self.bytes;
-            self.forget_unused(bytes, |other, _| other != key);
-            self.exhausted = (before - self.bytes < bytes).then(Instant::now);
-        }
+        let before = self.bytes;
+        self.forget_unused(bytes, |other, _| other != key);
+        self.exhausted = (before - self.bytes < bytes).then(Instant::now);
     }
 
     /// Forgets entries that no connection uses and that `may_go`, until they have had `bytes` together.
@@ -218,6 +219,16 @@ mod tests {
         tokio::time::advance(SEARCH_PAUSE).await;
         assert!(put(&mut cache, 6, quarter * 2).0.is_some());
         assert!(cache.bytes <= BYTES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connected_client_gets_room_also_just_after_a_refused_login() {
+        let mut cache = Cache::default();
+        let third = BYTES / 3;
+        let [_connected, leaving] = [1, 2].map(|number| put(&mut cache, number, third).0.unwrap());
+        assert!(put(&mut cache, 3, third).0.is_none());
+        drop(leaving);
+        assert!(put(&mut cache, 1, 2 * third).0.is_some());
     }
 
     #[tokio::test]
