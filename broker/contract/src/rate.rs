@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 /// Addresses that are tracked. Further ones are not limited.
 const ADDRESSES: usize = 10_000;
+/// Shortest time between two searches for buckets that have recovered. A search looks at all addresses, and holds their lock.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Most that an address owes to its empty bucket. That many guesses can be at an HTTP service of users before the first has failed.
 const DEBT: u32 = 32;
 /// Bits of an IPv6 address that one customer has: these addresses count as one.
@@ -82,31 +84,38 @@ impl Bucket {
 #[derive(Debug)]
 pub struct Addresses {
     rate: Rate,
-    /// Those that are not full.
-    buckets: Mutex<HashMap<IpAddr, Bucket>>,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    /// Those that were not full at the last sweep, or were used since.
+    buckets: HashMap<IpAddr, Bucket>,
+    swept: Option<Instant>,
 }
 
 impl Addresses {
     /// Returns buckets that are full.
     pub fn new(rate: Rate) -> Self {
-        Self { rate, buckets: Mutex::default() }
+        Self { rate, table: Mutex::default() }
     }
 
     /// Returns whether the bucket of the address is empty.
     pub fn is_limited(&self, address: IpAddr) -> bool {
         let now = Instant::now();
-        self.buckets.lock().get(&network(address)).is_some_and(|bucket| !bucket.wait(now).is_zero())
+        self.table.lock().buckets.get(&network(address)).is_some_and(|bucket| !bucket.wait(now).is_zero())
     }
 
     /// Takes one from the bucket of the address.
     pub fn note(&self, address: IpAddr) {
         let (source, now) = (network(address), Instant::now());
-        let mut buckets = self.buckets.lock();
-        if buckets.len() >= ADDRESSES {
+        let Table { buckets, swept } = &mut *self.table.lock();
+        if buckets.len() >= ADDRESSES && swept.is_none_or(|swept| now >= swept + SWEEP_INTERVAL) {
             buckets.retain(|_, bucket| !bucket.is_full(now));
-            if buckets.len() >= ADDRESSES && !buckets.contains_key(&source) {
-                return;
-            }
+            *swept = Some(now);
+        }
+        if buckets.len() >= ADDRESSES && !buckets.contains_key(&source) {
+            return;
         }
         let bucket = buckets.entry(source).or_insert_with(|| Bucket::full(self.rate, now));
         bucket.take(1, now);
@@ -248,9 +257,26 @@ mod tests {
         for number in 0..=ADDRESSES {
             addresses.note(IpAddr::V4(std::net::Ipv4Addr::from_bits(u32::try_from(number).unwrap())));
         }
-        assert_eq!(addresses.buckets.lock().len(), ADDRESSES);
+        assert_eq!(addresses.table.lock().buckets.len(), ADDRESSES);
         tokio::time::advance(SECOND * 2).await;
         addresses.note("10.0.0.1".parse().unwrap());
-        assert_eq!(addresses.buckets.lock().len(), 1);
+        assert_eq!(addresses.table.lock().buckets.len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_table_is_not_searched_for_each_failure() {
+        let addresses = Addresses::new(rate(1, 20));
+        let note = |number| addresses.note(IpAddr::V4(std::net::Ipv4Addr::from_bits(u32::try_from(number).unwrap())));
+        (0..ADDRESSES).for_each(note);
+        // The first search finds nothing. All buckets have recovered before the second failure.
+        for (wait, left) in [
+            (SECOND.saturating_sub(SWEEP_INTERVAL / 4), ADDRESSES),
+            (SWEEP_INTERVAL / 2, ADDRESSES),
+            (SWEEP_INTERVAL, 1),
+        ] {
+            tokio::time::advance(wait).await;
+            note(ADDRESSES);
+            assert_eq!(addresses.table.lock().buckets.len(), left);
+        }
     }
 }
