@@ -14,7 +14,8 @@ pub(crate) const TOPIC_BYTES: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<Box<str>, u64>")]
 pub struct LiveIndexes {
-    highest: BTreeMap<Box<str>, u64>,
+    /// Sorted by topic. Most filters have one copy, and the first node of a tree would take four times what that is charged.
+    highest: Vec<(Box<str>, u64)>,
     /// Bytes that the topics are charged.
     #[serde(skip)]
     bytes: usize,
@@ -22,7 +23,10 @@ pub struct LiveIndexes {
 
 impl From<BTreeMap<Box<str>, u64>> for LiveIndexes {
     fn from(highest: BTreeMap<Box<str>, u64>) -> Self {
-        Self { bytes: highest.keys().map(|topic| topic.len() + TOPIC_BYTES).sum(), highest }
+        Self {
+            bytes: highest.keys().map(|topic| topic.len() + TOPIC_BYTES).sum(),
+            highest: highest.into_iter().collect(),
+        }
     }
 }
 
@@ -40,32 +44,45 @@ impl LiveIndexes {
     /// Notes a live copy. Copies of several publishers may arrive in another order than the retained group stored them;
     /// the highest index stays. Returns whether it is a new highest one.
     pub fn note(&mut self, topic: &str, index: u64) -> bool {
-        if self.highest.get(topic).is_some_and(|highest| *highest >= index) {
-            return false;
-        }
-        if self.highest.insert(topic.into(), index).is_none() {
-            self.bytes += topic.len() + TOPIC_BYTES;
+        match self.search(topic) {
+            Ok(place) => match self.highest.get_mut(place) {
+                Some((_, highest)) if *highest < index => *highest = index,
+                _ => return false,
+            },
+            Err(place) => {
+                // An empty vector would grow to four places.
+                self.highest.reserve_exact(usize::from(self.highest.is_empty()));
+                self.highest.insert(place, (topic.into(), index));
+                self.bytes += topic.len() + TOPIC_BYTES;
+            }
         }
         true
     }
 
+    /// Returns the place of a topic, or the one at which it would be inserted.
+    fn search(&self, topic: &str) -> Result<usize, usize> {
+        self.highest.binary_search_by(|(known, _)| (**known).cmp(topic))
+    }
+
     /// Forgets the copies with the lowest indexes, until the others are charged at most `bytes`.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
-        let mut by_age: Vec<(Box<str>, u64)> = std::mem::take(&mut self.highest).into_iter().collect();
-        by_age.sort_by_key(|(_, index)| *index);
-        for (topic, index) in by_age {
-            if self.bytes > bytes {
+        self.highest.sort_by_key(|(_, index)| *index);
+        self.highest.retain(|(topic, _)| {
+            let stays = self.bytes <= bytes;
+            if !stays {
                 self.bytes -= topic.len() + TOPIC_BYTES;
-            } else {
-                self.highest.insert(topic, index);
             }
-        }
+            stays
+        });
+        self.highest.sort_unstable();
+        self.highest.shrink_to_fit();
     }
 
     /// Returns whether a retained message is newer than every live copy of its topic that was noted. A message without
     /// an index counts as older than any live copy.
     pub fn is_newer(&self, topic: &str, index: Option<u64>) -> bool {
-        self.highest.get(topic).is_none_or(|highest| index > Some(*highest))
+        let known = self.search(topic).ok().and_then(|place| self.highest.get(place));
+        known.is_none_or(|(_, highest)| index > Some(*highest))
     }
 }
 
@@ -77,7 +94,34 @@ mod tests {
 
     const TOPICS: [&str; 3] = ["a", "a/b", "b"];
 
+    #[test]
+    fn copies_hold_no_more_than_they_are_charged() {
+        for count in [1, 2, 5, 1000] {
+            let mut live = LiveIndexes::default();
+            let held = allocation_counter::measure(|| {
+                (0..count).for_each(|index| assert!(live.note(&index.to_string(), index)));
+            });
+            assert!(usize::try_from(held.bytes_current).unwrap() <= live.bytes(), "{count}: {held:?}");
+        }
+    }
+
     proptest! {
+        /// Rows of earlier builds have a map, whose oldest copies went in the order of their topics.
+        #[test]
+        fn copies_are_encoded_and_forgotten_like_a_map(
+            copies in prop::collection::btree_map("[ab]{1,3}".prop_map(Box::<str>::from), 1_u64..4, 0..9),
+            kept in 0_usize..9,
+        ) {
+            let mut live = LiveIndexes::default();
+            copies.iter().rev().for_each(|(topic, index)| assert!(live.note(topic, *index)));
+            prop_assert_eq!(crate::rows::encode(&live), crate::rows::encode(&copies));
+            let mut by_age: Vec<_> = copies.into_iter().collect();
+            by_age.sort_by_key(|(_, index)| *index);
+            let newest = LiveIndexes::from(by_age.into_iter().rev().take(kept).collect::<BTreeMap<_, _>>());
+            live.shrink_to(newest.bytes());
+            prop_assert_eq!(live, newest);
+        }
+
         /// A retained message is newer exactly if no live copy of its topic has its index or a higher one, whatever the
         /// order of the copies.
         #[test]
