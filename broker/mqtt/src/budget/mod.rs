@@ -182,10 +182,12 @@ struct Waiting {
     user: User,
     /// Bytes that the connection has borrowed from the overdraft.
     loan: AtomicU32,
-    /// Of records, and of messages that must not be dropped.
+    /// Of messages that must not be dropped.
     bytes: AtomicUsize,
     /// Of messages that may be dropped.
-    qos0_bytes: AtomicUsize,
+    qos0_bytes: AtomicU32,
+    /// Of [`Records`].
+    record_bytes: AtomicU32,
     /// True while the socket of the connection takes no bytes.
     is_blocked: AtomicBool,
     /// True while the connection may have packets left that it is about to handle.
@@ -193,9 +195,35 @@ struct Waiting {
 }
 
 impl Waiting {
-    fn counter(&self, is_qos0: bool) -> &AtomicUsize {
-        if is_qos0 { &self.qos0_bytes } else { &self.bytes }
+    fn qos0_bytes(&self) -> usize {
+        self.qos0_bytes.load(Relaxed) as usize
     }
+
+    fn message_bytes(&self) -> usize {
+        self.bytes.load(Relaxed) + self.qos0_bytes()
+    }
+
+    /// Counts a message. Returns the bytes of its kind that were waiting before.
+    fn add(&self, bytes: usize, is_qos0: bool) -> usize {
+        if is_qos0 {
+            self.qos0_bytes.fetch_add(narrow(bytes), Relaxed) as usize
+        } else {
+            self.bytes.fetch_add(bytes, Relaxed)
+        }
+    }
+
+    fn remove(&self, bytes: usize, is_qos0: bool) {
+        if is_qos0 {
+            self.qos0_bytes.fetch_sub(narrow(bytes), Relaxed);
+        } else {
+            self.bytes.fetch_sub(bytes, Relaxed);
+        }
+    }
+}
+
+/// Converts a number of bytes for a counter of 32 bits; 4 GiB and more saturate.
+pub(crate) fn narrow(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 impl Drop for Waiting {
@@ -240,10 +268,10 @@ impl Records {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes > before {
             waiting.overdraft.node().add(bytes - before);
-            waiting.bytes.fetch_add(bytes - before, Relaxed);
+            waiting.record_bytes.fetch_add(narrow(bytes) - narrow(before), Relaxed);
         } else if bytes < before {
             waiting.overdraft.node().release(before - bytes);
-            waiting.bytes.fetch_sub(before - bytes, Relaxed);
+            waiting.record_bytes.fetch_sub(narrow(before) - narrow(bytes), Relaxed);
         }
     }
 }
@@ -257,8 +285,9 @@ impl Drop for Records {
 impl Backlog {
     /// Returns the empty backlog of a connection of this user.
     pub fn new(overdraft: Overdraft, user: &str) -> Self {
-        let (user, (loan, bytes, qos0_bytes, is_blocked, is_busy)) = (overdraft.user(user), Default::default());
-        Self(Arc::new(Waiting { overdraft, user, loan, bytes, qos0_bytes, is_blocked, is_busy }))
+        let (user, (loan, bytes, qos0_bytes, record_bytes, is_blocked, is_busy)) =
+            (overdraft.user(user), Default::default());
+        Self(Arc::new(Waiting { overdraft, user, loan, bytes, qos0_bytes, record_bytes, is_blocked, is_busy }))
     }
 
     /// Returns the budget of the node.
@@ -295,7 +324,7 @@ impl Backlog {
 
     /// Returns the bytes of the waiting messages, and those that its records are charged.
     pub fn bytes(&self) -> usize {
-        self.0.bytes.load(Relaxed) + self.0.qos0_bytes.load(Relaxed)
+        self.0.message_bytes() + self.0.record_bytes.load(Relaxed) as usize
     }
 
     /// Takes room for a message that must not be dropped; its queue has a bound of its own. Without room the connection has to
@@ -305,16 +334,16 @@ impl Backlog {
         fits.then(|| self.take(bytes, false))
     }
 
-    /// Returns whether a queue may hold more than its own bound (docs/adr/0058-bursts.md). One connection may have an eighth of the
-    /// budget, and bursts leave half of it to others.
+    /// Returns whether a queue may hold more than its own bound (docs/adr/0058-bursts.md). The messages of one connection may have an
+    /// eighth of the budget, and bursts leave half of it to others.
     pub fn has_room_for_burst(&self) -> bool {
         let node = self.node();
-        self.bytes() <= node.limit() / 8 && node.used() <= node.limit() / 2
+        self.0.message_bytes() <= node.limit() / 8 && node.used() <= node.limit() / 2
     }
 
     /// Takes room for a QoS 0 message. Without room it is dropped.
     pub fn admit_qos0(&self, bytes: usize) -> Option<Room> {
-        let waiting = self.0.qos0_bytes.load(Relaxed);
+        let waiting = self.0.qos0_bytes();
         let fits = self.bytes() + bytes <= ALLOWANCE
             || (waiting == 0 && !self.node().is_exhausted())
             || (waiting + bytes <= MAX_QOS0_BYTES && !self.node().is_exceeded())
@@ -352,7 +381,7 @@ impl Backlog {
     /// Reports [`crowding`] if many QoS 0 messages wait only for their connection to run. A slow client must not slow down their
     /// senders. Call it after such a message was queued.
     pub fn report_crowding(&self) {
-        if self.0.qos0_bytes.load(Relaxed) > CROWDED_BYTES && !self.0.is_blocked.load(Relaxed) {
+        if self.0.qos0_bytes() > CROWDED_BYTES && !self.0.is_blocked.load(Relaxed) {
             crowding::report();
         }
     }
@@ -367,7 +396,7 @@ impl Backlog {
     fn take(&self, bytes: usize, is_qos0: bool) -> Room {
         let charged = bytes.min(UNSHARED_BYTES);
         self.node().add(charged);
-        if self.lags(self.0.counter(is_qos0).fetch_add(bytes, Relaxed)) {
+        if self.lags(self.0.add(bytes, is_qos0)) {
             crowding::report_lag();
         }
         Room { backlog: self.clone(), bytes, charged, is_qos0 }
@@ -377,6 +406,6 @@ impl Backlog {
 impl Drop for Room {
     fn drop(&mut self) {
         self.backlog.node().release(self.charged);
-        self.backlog.0.counter(self.is_qos0).fetch_sub(self.bytes, Relaxed);
+        self.backlog.0.remove(self.bytes, self.is_qos0);
     }
 }

@@ -97,3 +97,14 @@ fn a_burst_has_an_eighth_of_the_budget_and_all_together_have_half() {
     let _others = node.charge(1500);
     assert!(!second.has_room_for_burst());
 }
+
+/// A client that has just subscribed to thousands of filters has large records, and is not behind.
+#[test]
+fn records_count_for_a_connection_but_not_as_its_burst() {
+    let backlog = backlog(&Budget::new(LIMIT));
+    let mut records = backlog.records();
+    records.set(FREE_RECORD_BYTES + LIMIT / 4);
+    assert!(backlog.has_room_for_burst() && backlog.bytes() == LIMIT / 4);
+    drop(records);
+    assert_eq!(backlog.bytes(), 0);
+}

@@ -13,6 +13,7 @@ use tracing::debug;
 
 use self::option::MemoryInfo;
 use super::MIN_BYTES;
+use crate::budget::narrow;
 use crate::scheduler::Class;
 
 mod option {
@@ -183,9 +184,4 @@ fn queues(socket: &TcpStream) -> Queues {
         [0; 6]
     });
     Queues { unread: unread as usize, unsent: unsent as usize }
-}
-
-/// Converts a number of bytes for an atomic counter; 4 GiB and more saturate.
-fn narrow(bytes: usize) -> u32 {
-    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
