@@ -37,8 +37,12 @@ impl<'a> SplitName<'a> {
 
     /// Returns whether a filter matches the name. It takes the bytes of a [`Filter`], so that stored texts need no check.
     pub fn is_matched_by(&self, filter: &[u8]) -> bool {
-        let levels = self.levels.get_or_init(|| levels(self.text.as_bytes()).collect());
-        matches_levels(filter, self.is_reserved, levels.iter().copied())
+        matches_levels(filter, self.is_reserved, self.levels().iter().copied())
+    }
+
+    /// Returns the levels of the name.
+    pub fn levels(&self) -> &[&'a [u8]] {
+        self.levels.get_or_init(|| levels(self.text.as_bytes()).collect())
     }
 }
 

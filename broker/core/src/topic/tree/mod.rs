@@ -346,20 +346,22 @@ impl<K: Ord, V> Tree<K, V> {
 
     /// Returns the filters that match `name` and have a key that `is_wanted`.
     pub fn matching_filters(&self, name: &Name<impl AsRef<str>>, is_wanted: impl Fn(&K) -> bool) -> BTreeSet<Vec<u8>> {
-        let (mut filters, mut labels) = (BTreeSet::new(), Vec::new());
+        let has_wanted = |values: Option<&BTreeMap<K, V>>| values.is_some_and(|values| values.keys().any(&is_wanted));
+        // The path has a slash behind each label. `ends` has its length at the root and at each further node.
+        let (mut filters, mut path, mut ends) = (BTreeSet::new(), Vec::new(), Vec::new());
         self.walk(name, |node| {
-            if let Some(ancestors) = node.depth.checked_sub(1) {
-                labels.truncate(ancestors);
-                labels.push(node.label);
+            ends.truncate(node.depth);
+            if let Some(parent) = ends.last() {
+                path.truncate(*parent);
+                path.extend_from_slice(node.label);
+                path.push(b'/');
             }
-            let has_wanted =
-                |values: Option<&BTreeMap<K, V>>| values.is_some_and(|values| values.keys().any(&is_wanted));
+            ends.push(path.len());
             if has_wanted(node.exact) {
-                filters.insert(labels.join(&b'/'));
+                filters.extend(path.strip_suffix(b"/").map(<[u8]>::to_vec));
             }
             if has_wanted(node.below) {
-                labels.push(b"#");
-                filters.insert(labels.join(&b'/'));
+                filters.insert([path.as_slice(), b"#"].concat());
             }
         });
         filters

@@ -21,10 +21,13 @@ use super::queue::Queue;
 
 /// Most filters with which a live copy is compared. A session in which more await retained messages notes every copy.
 const COMPARED_FILTERS: usize = 8;
-/// Most bytes of such a filter. A longer one counts as matching: thousands of sessions can have it, and a needless note does no harm.
-const COMPARED_BYTES: usize = 256;
+/// Most levels that are compared, since thousands of sessions can have one deep filter. A copy is noted without a comparison if its topic
+/// has more levels and the filter has more bytes. Such a note may be needless, and can displace an older one.
+const COMPARED_LEVELS: usize = 128;
 /// Requests for retained messages above which a repeated SUBSCRIBE joins the one before it.
 const MAX_REQUESTS: usize = 1000;
+/// Bytes of memory that the first queued request for a filter takes, with its [`Awaiting`].
+const REQUEST_BYTES: usize = 512;
 /// Bytes of memory that a repeated request or a live copy takes.
 const RECORD_BYTES: usize = 192;
 
@@ -49,7 +52,7 @@ pub(crate) struct TransientSession {
     requests: BTreeMap<u64, Request>,
     /// True while a task sends retained messages.
     is_sending: bool,
-    /// Counts the live copies and the repeated requests, which the limit of subscriptions does not.
+    /// Counts the live copies and the queued requests, which the limit of subscriptions does not.
     records: Records,
 }
 
@@ -113,9 +116,10 @@ impl TransientSession {
     }
 
     fn charge_records(&mut self) {
-        let repeated = self.requests.len().saturating_sub(self.awaiting.len());
+        let first = self.requests.len().min(self.awaiting.len());
+        let repeated = self.requests.len() - first;
         let live = self.live.as_ref().map_or(0, |live| live.len());
-        self.records.set(RECORD_BYTES * (live + repeated));
+        self.records.set(REQUEST_BYTES * first + RECORD_BYTES * (live + repeated));
     }
 
     /// Reserves the packet id of a QoS 2 publish. Returns `false` if it was reserved and not released.
@@ -269,7 +273,9 @@ impl TransientSession {
 
     /// Notes a live copy of a retained message, for subscriptions that still await their retained messages.
     pub(crate) fn note_live_copy(&mut self, copy: &LiveCopy<'_>) {
-        let may_match = |filter: &MqttStr| filter.len() > COMPARED_BYTES || copy.name.is_matched_by(filter.as_bytes());
+        let may_match = |filter: &MqttStr| {
+            filter.len().min(copy.name.levels().len()) > COMPARED_LEVELS || copy.name.is_matched_by(filter.as_bytes())
+        };
         if self.awaiting.len() > COMPARED_FILTERS || self.awaiting.keys().any(may_match) {
             self.live.get_or_insert_default().note(copy);
             self.charge_records();

@@ -143,16 +143,18 @@ fn a_subscribe_gets_the_message_whose_live_copy_was_matched_without_it_3_3_1_9()
     assert_eq!([admit(&first), admit(&second)], [Admission::Outdated, Admission::Send]);
 }
 
-/// Thousands of sessions can have the same long filter, and a comparison with each would take a tenth of a second.
+/// Thousands of sessions can have the same deep filter, and a comparison with each would take a tenth of a second.
 #[test]
-fn a_live_copy_is_compared_with_short_filters_only() {
-    let filters = Filters::with_limit(u64::MAX);
-    let is_noted = |filter: &str| {
+fn a_deep_live_copy_is_not_compared_with_a_deep_filter() {
+    let is_noted = |filter: &str, topic: &str| {
+        let filters = Filters::with_limit(u64::MAX);
         let (mut session, _, _) = subscribed(&filters, filter);
-        note(&mut session, &filters, "other", 1);
+        note(&mut session, &filters, topic, 1);
         session.live.is_some()
     };
-    assert!(!is_noted("a/b") && is_noted(&"a/".repeat(32_000)));
+    let (filter, topic) = ("a/".repeat(32_000), "b/".repeat(32_000));
+    assert!(is_noted(&filter, &topic));
+    assert!(!is_noted("a/b", &topic) && !is_noted(&filter, &"b".repeat(1000)), "needless notes displace others");
 }
 
 #[test]
@@ -246,6 +248,28 @@ fn repeated_requests_share_the_text_of_their_filter_and_are_charged() {
     assert_eq!(texts.map(<[u8]>::as_ptr).collect::<BTreeSet<_>>(), [first.filter.as_bytes().as_ptr()].into());
     assert!(backlog.bytes() > MAX_REQUESTS * size_of::<Request>(), "{}", backlog.bytes());
     session.unsubscribe(&filters, &first.wanted.filter);
+    assert_eq!(backlog.node().used(), 0);
+}
+
+#[test]
+fn queued_requests_are_charged_about_what_they_hold() {
+    let (filters, backlog) = (Filters::with_limit(u64::MAX), Backlog::new(Overdraft::new(Budget::new(0)), "user"));
+    let mut session = TransientSession::new(ConnectionId::new(1), 10, backlog.records());
+    let subscriptions: Vec<_> = (0..1000).map(|number| wanted(&number.to_string())).collect();
+    let filter = |wanted: &Subscription| Filter::new(wanted.filter.clone()).unwrap();
+    for wanted in &subscriptions {
+        session.subscribe(&filters, &wanted.filter, &filter(wanted), OPTIONS, 1000).unwrap();
+    }
+    let held = allocation_counter::measure(|| {
+        let requests =
+            subscriptions.iter().map(|wanted| session.await_retained(&filters, wanted, filter(wanted))).collect();
+        session.queue_requests(requests);
+    });
+    let (held, charged) = (usize::try_from(held.bytes_current).unwrap(), backlog.node().used());
+    assert!(held.abs_diff(charged) < held / 5, "{held} bytes are charged as {charged}");
+    while let Some(request) = session.next_request() {
+        session.end_request(&request);
+    }
     assert_eq!(backlog.node().used(), 0);
 }
 

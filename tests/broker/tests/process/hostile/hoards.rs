@@ -14,13 +14,13 @@ use covey_codec::{Packet, PacketId, QoS, ReasonCode};
 use covey_tests::client::{Client, Options};
 use covey_tests::local::{Local, free_port};
 use covey_tests::{Result, wait};
-use futures::future::try_join_all;
+use futures::future::{select_ok, try_join_all};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::number;
-use super::target::{Refused, Target, encoded, read_packets, subscribe, text};
+use super::target::{Refused, Target, encoded, read_packets, subscribe, subscribe_packet, text};
 use crate::memory::memory;
 use crate::{folder, series};
 
@@ -294,5 +294,32 @@ async fn a_broker_that_installs_a_snapshot_stays_within_its_memory() -> Result<(
         ensure!(payload.starts_with('c'), "message {topic} is outdated");
     }
     check_peaks(&local, LIMIT_MIB, "after the snapshots")?;
+    local.crash().await
+}
+
+/// The limit of subscriptions has room for all of them, but their requests for retained messages take 50 MB of a budget of 32 MiB.
+#[tokio::test]
+async fn clients_that_leave_thousands_of_subscriptions_waiting_for_retained_messages_are_closed() -> Result<()> {
+    let folder = folder().await?;
+    let file = folder.path().join("cluster.yaml");
+    std::fs::write(&file, manifest(1, 256))?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    let (mut worker, _) = Client::admitted(&local.address(0), &worker()).await?;
+    for topic in ["kept/1", "kept/2"] {
+        worker.retain(topic, "x").await?;
+    }
+
+    let filters = once("kept/#".to_owned()).chain((1..10_000).map(|number| number.to_string()));
+    let packet = subscribe_packet(1, filters, QoS::AtLeastOnce)?;
+    let mut ends = Vec::new();
+    for number in 0..10 {
+        let options = Options { receive_maximum: Some(1), ..Options::anonymous(&format!("stalled-{number}")) };
+        let (mut client, _) = Client::admitted(&local.address(0), &options).await?;
+        client.send(&packet).await?;
+        ends.push(Box::pin(client.closed(Duration::from_secs(30))));
+    }
+    let (reason, _others) = select_ok(ends).await?;
+    assert_eq!(reason, Some(ReasonCode::QuotaExceeded));
+    assert_eq!(worker.subscribe("jobs/#").await?, ReasonCode::GrantedQos1);
     local.crash().await
 }

@@ -138,6 +138,10 @@ pub(super) async fn read_packets(stream: &mut TcpStream, count: usize) -> Result
 }
 
 pub(super) fn subscribe(number: u16, filters: impl Iterator<Item = String>, qos: QoS) -> Result<Bytes> {
+    encoded(&subscribe_packet(number, filters, qos)?, V5)
+}
+
+pub(super) fn subscribe_packet(number: u16, filters: impl Iterator<Item = String>, qos: QoS) -> Result<Packet> {
     let mut wanted = Subscribe {
         packet_id: PacketId::new(number).context("packet id 0")?,
         properties: SubscribeProperties::default(),
@@ -147,7 +151,7 @@ pub(super) fn subscribe(number: u16, filters: impl Iterator<Item = String>, qos:
         let options = SubscriptionOptions { qos, ..SubscriptionOptions::default() };
         wanted.subscriptions.push(Subscription { filter: text(&filter)?, options });
     }
-    encoded(&Packet::Subscribe(wanted), V5)
+    Ok(Packet::Subscribe(wanted))
 }
 
 /// Returns a PUBLISH with a payload of `size` bytes. A retained one expires after [`RETAINED_SECONDS`].
