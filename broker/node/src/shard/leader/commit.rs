@@ -28,14 +28,17 @@ impl Leader {
                 }
                 Waiter::Enqueue { link, number } => send(term, link, FromShard::Enqueued { number, outcome }),
                 Waiter::Subscribe { link, id, client, owner, filters, joined } => {
-                    // A later connection of the client may have overtaken the `Join`.
-                    if let Some(share) = joined {
+                    let awaited = if let Some(share) = joined {
+                        // A later connection of the client may have overtaken the `Join`.
                         term.shares.on_join(&share, &client, &self.replica.state.lock());
-                    }
-                    if matches!(outcome, Outcome::Unsubscribed(_)) {
-                        term.readings.unsubscribes.on_applied(owner);
-                    }
-                    let awaited = awaited(term, &client, owner, &filters, &outcome);
+                        // A share has no retained messages, and its refusal must not end the reading of a plain subscription.
+                        Vec::new()
+                    } else {
+                        if matches!(outcome, Outcome::Subscribed(_) | Outcome::Unsubscribed(_)) {
+                            term.readings.changes.on_applied(owner);
+                        }
+                        awaited(term, &client, owner, &filters, &outcome)
+                    };
                     let retained = (client, awaited);
                     term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
                 }

@@ -71,17 +71,24 @@ impl Leader {
 
     /// Begins the readings of retained messages again, or ends them, before a SUBSCRIBE or an UNSUBSCRIBE is in the log.
     fn update_readings(&self, term: &mut Term, id: u64, operation: &Operation) {
+        // A change of a connection that has lost its session is never applied, so it must not be noted.
+        let is_held = |client: &str, owner| {
+            self.replica.state.lock().session_of(client).is_some_and(|(_, session)| session.is_held_by(owner))
+        };
         match operation {
             Operation::Subscribe { client, owner, subscriptions } => {
                 let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
-                for wanted in always.filter(|wanted| !is_shared(&wanted.filter)) {
-                    term.readings.ask(client, *owner, &wanted.filter, id);
+                let asked = always.map(|wanted| &*wanted.filter).filter(|filter| !is_shared(filter));
+                if is_held(client, *owner) {
+                    term.readings.changes.on_subscribe(*owner, asked.clone());
+                }
+                for filter in asked {
+                    term.readings.ask(client, *owner, filter, id);
                 }
             }
             Operation::Unsubscribe { client, owner, filters } => {
-                // Only the end of the connection removes the note, so none must follow it.
-                if self.replica.state.lock().session_of(client).is_some_and(|(_, session)| session.is_held_by(*owner)) {
-                    term.readings.unsubscribes.on_queued(*owner, filters);
+                if is_held(client, *owner) {
+                    term.readings.changes.on_unsubscribe(*owner, filters);
                 }
                 term.readings.end(client, *owner, filters);
             }

@@ -7,15 +7,15 @@
 //! ```
 //!
 //! Invariants: a subscription has at most one reading, and a slice is committed before the next one is read. An UNSUBSCRIBE,
-//! and a SUBSCRIBE that asks for the messages again, end the reading before they are in the log, so no slice of it comes after
-//! them. Retained messages fill at most half of an inbox, so that neither they nor live messages are missed because of them,
-//! unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
+//! and a SUBSCRIBE that asks for the messages again, end the reading before they are in the log, and none begins until they are applied.
+//! So no slice of an earlier reading comes after them. Retained messages fill at most half of an inbox, so that neither they nor live
+//! messages are missed because of them, unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
 //!
 //! A session has at most [`MAX_BEGUN`] readings; its other filters wait for those. The slices of all sessions share one window.
 //! While the memory of all queues or the quota of its user is short, a session gets no more than its client takes: [`allowance`].
 
 mod allowance;
-mod unsubscribes;
+mod changes;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::allowance::Allowance;
-use self::unsubscribes::Unsubscribes;
+use self::changes::Changes;
 use super::batch::Waiter;
 use super::{Leader, Term};
 use crate::publish::{Pace, Reading};
@@ -88,8 +88,8 @@ impl Size {
 pub(super) struct Readings {
     /// Connections that await retained messages, by client id.
     readers: HashMap<Box<str>, Reader>,
-    /// UNSUBSCRIBEs of this term.
-    pub(super) unsubscribes: Unsubscribes,
+    /// SUBSCRIBEs and UNSUBSCRIBEs of this term.
+    pub(super) changes: Changes,
     /// Slices that are being read; `None` for a reading that has ended.
     reads: FuturesUnordered<BoxFuture<'static, Option<Slice>>>,
     /// Messages in the slices of all sessions that are proposed and have no outcome yet.
@@ -295,7 +295,7 @@ impl Readings {
 
     /// Ends all readings of a connection that has lost its session.
     pub(super) fn close(&mut self, client: &str, owner: OwnerEpoch) {
-        self.unsubscribes.close(owner);
+        self.changes.close(owner);
         if self.readers.get(client).is_some_and(|reader| reader.owner <= owner) {
             self.remove(client);
         }
@@ -324,7 +324,7 @@ impl Leader {
             return;
         };
         for filter in filters.into_iter().filter(|filter| session.profile.subscriptions.contains_key(filter)) {
-            if !term.readings.unsubscribes.is_pending(owner, &filter) {
+            if !term.readings.changes.is_pending(owner, &filter) {
                 let Some(reader) = term.readings.reader(client, owner) else { return };
                 reader.queue(&filter);
             }
@@ -347,7 +347,7 @@ impl Leader {
             let ([client, user], pace) = (shared.get_or_insert_with(names).clone(), Some(term.readings.pace.clone()));
             let mut reading = Reading::new(parsed, user, options.no_local.then(|| client.clone()), pace);
             // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
-            let wants_all = is_asked || term.readings.unsubscribes.has_any(profile.owner);
+            let wants_all = is_asked || term.readings.changes.has_unsubscribed(profile.owner);
             if let Some(last) = session.last_retained(&filter).filter(|_| !wants_all) {
                 reading = reading.behind(last);
             }
