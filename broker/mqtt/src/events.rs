@@ -137,6 +137,11 @@ impl Receiver {
         self.0.state.lock().events.len()
     }
 
+    /// Returns whether the last event says that another connection has taken the client id.
+    pub(crate) fn ends_with_takeover(&self) -> bool {
+        matches!(self.0.state.lock().events.back(), Some(Event::Close(Close::TakenOver)))
+    }
+
     /// Returns whether no further event is queued.
     pub fn is_closed(&self) -> bool {
         self.0.state.lock().is_closed

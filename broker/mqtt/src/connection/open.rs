@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tracing::info;
 use tracing::span::EnteredSpan;
 
@@ -56,8 +56,6 @@ pub(super) const TURN: Duration = Duration::from_millis(1);
 const HELD_REQUESTS_MAX: usize = 256;
 /// Most turns in which a client is read after a pause, while events wait: about 1 MiB, or 4,096 packets.
 const CATCH_UP_TURNS: usize = 64;
-/// Longest time for which a stream is read after a write has failed.
-const REST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Result of a successful handshake; [`Connection`] documents the fields.
 pub(super) struct Parts<N: Sessions, G: Guard> {
@@ -237,17 +235,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Ends the session and the stream.
-    pub(super) async fn close<IO: AsyncRead + AsyncWrite + Unpin>(
-        mut self: Box<Self>,
-        io: &mut IO,
-        mut ending: Ending,
-    ) {
-        if ending.closed == Closed::Lost
-            && !self.output.is_idle()
-            && let Ok(Err(last)) = timeout(REST_TIMEOUT, self.read_rest(io)).await
-        {
-            ending = last;
-        }
+    pub(super) async fn close<IO: AsyncRead + AsyncWrite + Unpin>(mut self: Box<Self>, io: &mut IO, ending: Ending) {
+        let ending = self.read_rest(io, ending).await;
         let closer = self.context.closer.clone();
         let (_slot, goodbye) = self.end(ending);
         if let Some((output, committed)) = goodbye {

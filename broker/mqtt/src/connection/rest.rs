@@ -1,24 +1,54 @@
-//! The packets that arrived before a write failed.
+//! The packets that have arrived and are not read when a connection ends.
 //!
-//! A client may close right after its DISCONNECT, and its will must be dropped nevertheless ([MQTT-3.14.4-3]).
+//! A client may close right after its DISCONNECT, or that packet may wait behind others. Its will must be dropped nevertheless
+//! ([MQTT-3.14.4-3]).
+
+use std::time::Duration;
 
 use covey_codec::Packet;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::close::Ending;
+use super::close::{Closed, Ending};
 use super::guard::Guard;
 use super::open::{Connection, PACKETS_PER_TURN, TURN};
-use super::wire::{Output, Progress, progress};
+use super::wire::{Output, Progress, peek_read, progress};
 use crate::session::Sessions;
 
+/// Longest time for which a stream is read after its connection has ended.
+const REST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Most turns in which an open stream is searched for a DISCONNECT: about 1 MiB, or 4,096 packets. No rate counts them.
+const SEARCH_TURNS: usize = 64;
+
 impl<N: Sessions, G: Guard> Connection<N, G> {
-    /// Handles packets as far as the client's bounds and rates allow, and then discards all except a DISCONNECT.
+    /// Reads the rest of the stream if a DISCONNECT may wait there. Returns the ending that counts.
+    pub(super) async fn read_rest<IO: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        io: &mut IO,
+        ending: Ending,
+    ) -> Ending {
+        let last = match ending.closed {
+            Closed::Lost if !self.output.is_idle() => {
+                timeout(REST_TIMEOUT, self.handle_rest(io)).await.map(Result::err)
+            }
+            Closed::Drain | Closed::WriteTimeout | Closed::PublishStalled => {
+                timeout(REST_TIMEOUT, self.find_disconnect(io)).await
+            }
+            _ => return ending,
+        };
+        match last.ok().flatten() {
+            // That client reads nothing, so its socket is closed at once.
+            Some(last) if ending.closed == Closed::WriteTimeout => Ending { ended: last.ended, ..ending },
+            last => last.unwrap_or(ending),
+        }
+    }
+
+    /// Handles the packets of a broken stream as far as the client's bounds and rates allow, and then discards all except a DISCONNECT.
     ///
     /// # Errors
     /// Returns the ending that one of the packets causes.
-    pub(super) async fn read_rest<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
+    async fn handle_rest<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
         // It stays set, because a publish must not overtake one that was discarded.
         let mut discards = false;
         loop {
@@ -26,22 +56,47 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 self.output.discard();
             }
             self.replies.ignore_subscriptions();
-            discards |= !self.is_readable();
+            // After a takeover the next connection may have published newer messages.
+            discards |= !self.is_readable() || self.events.ends_with_takeover();
             let has_more = if discards { self.discard_packets()? } else { self.decode()? };
-            if !has_more && !self.read_more(io).await {
+            if !has_more && !self.read_more(io, true).await {
                 return Ok(());
             }
             yield_now().await;
         }
     }
 
-    /// Reads once. Returns `false` at the end of the stream, and if the node has no memory for more.
-    async fn read_more<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> bool {
+    /// Returns the ending by a DISCONNECT that has arrived on a connection that the broker ends. The packets before it are skipped.
+    ///
+    /// A PUBLISH ends the search. The broker could not acknowledge it any more, and it may be the message that stands in for the will.
+    async fn find_disconnect<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Option<Ending> {
+        for _ in 0..SEARCH_TURNS {
+            for _ in 0..PACKETS_PER_TURN {
+                match self.input.decode().ok()? {
+                    Some((Packet::Disconnect(disconnect), _)) => return Some(self.on_disconnect(&disconnect)),
+                    Some((Packet::Publish(_), _)) => return None,
+                    Some(_) => {}
+                    None if self.read_more(io, false).await => break,
+                    None => return None,
+                }
+            }
+            yield_now().await;
+        }
+        None
+    }
+
+    /// Reads once, and waits for bytes only if the stream `is_broken`. Returns `false` if there are none, or if the node has no memory
+    /// for more.
+    async fn read_more<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO, is_broken: bool) -> bool {
         if self.charge_memory().is_err() || (self.input.needs_room() && self.waits_for_memory()) {
             return false;
         }
-        let mut nothing = Output::new(self.version, None);
-        let Ok(Progress::Read(bytes)) = progress(io, &mut self.input, &mut nothing, true).await else { return false };
+        let read = if is_broken {
+            progress(io, &mut self.input, &mut Output::new(self.version, None), true).await.map(Some)
+        } else {
+            peek_read(io, &mut self.input).await
+        };
+        let Ok(Some(Progress::Read(bytes))) = read else { return false };
         self.context.observer.bytes_received(bytes);
         true
     }

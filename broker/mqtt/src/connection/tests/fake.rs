@@ -145,6 +145,11 @@ impl Fake {
         }
     }
 
+    /// Asks the newest connection to close, behind the events that wait.
+    pub(super) fn close(&self, why: crate::session::Close) {
+        self.state.lock().events.last().unwrap().close(why);
+    }
+
     /// Returns the number of events that the connection has not received.
     pub(super) fn waiting_events(&self) -> usize {
         self.state.lock().events.last().unwrap().waiting()

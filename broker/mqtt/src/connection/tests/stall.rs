@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::{io, pin::Pin};
 
-use covey_codec::packet::{Connect, Publish};
+use covey_codec::packet::{Connect, Disconnect, Publish};
 use covey_codec::{Packet, QoS, ReasonCode};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::time::{Instant, sleep};
@@ -14,9 +14,9 @@ use super::client::{Client, connect, publish, text};
 use super::counts::Count;
 use super::deliver::delivery;
 use super::fake::Call;
-use super::{Bench, SECOND, V5, V311, serve};
-use crate::connection::Closed;
-use crate::session::{Ended, Event};
+use super::{Bench, SECOND, V5, V311, limits, serve};
+use crate::connection::{Closed, Limits};
+use crate::session::{Close, Ended, Event};
 
 fn publishes(count: u16) -> impl Iterator<Item = Packet> {
     (1..=count).map(|id| Packet::Publish(publish(QoS::AtLeastOnce, id)))
@@ -362,4 +362,78 @@ async fn senders_yield_for_a_connection_with_many_messages_unless_it_waits_for_i
     assert!(!is_crowded(), "the stream is full");
     client.recv().await;
     assert!(is_crowded());
+}
+
+/// Lets the broker end a connection that it does not read, behind these packets and a DISCONNECT. Returns whether the will is dropped.
+async fn drops_will_behind(unread: Vec<Packet>, cause: Closed) -> bool {
+    let stall_timeout = if cause == Closed::PublishStalled { 5 * SECOND } else { 60 * SECOND };
+    let bench = Bench::with(Limits { stall_timeout, ..limits() });
+    let mut client = Client::new(bench.stream(64 << 10), V311);
+    client.send(Packet::Connect(Box::new(connect(V311)))).await;
+    client.connack().await;
+    bench.fake.set(|state| state.hold = true);
+    let disconnect = Packet::Disconnect(Disconnect::new(ReasonCode::NORMAL_DISCONNECTION));
+    client.send_all(publishes(5).chain(unread).chain([disconnect])).await;
+    sleep(SECOND).await;
+    assert_eq!((begun(&bench), bench.fake.ended()), (5, vec![]));
+    let began = Instant::now();
+    match cause {
+        Closed::Drain => bench.drain.run(100, SECOND).await,
+        Closed::WriteTimeout => bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 200 << 10))).await,
+        _ => {}
+    }
+    bench.all_over().await;
+    assert!(began.elapsed() < 30 * SECOND, "{cause:?} has not ended the connection");
+    assert_eq!(begun(&bench), 5, "{cause:?}");
+    assert_eq!(bench.counts.has(Count::Closed(Closed::WriteTimeout)), cause == Closed::WriteTimeout);
+    bench.fake.ended() == [Ended { drop_will: true, expiry: None }]
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_that_waits_unread_counts_when_the_broker_ends_the_connection_3_14_4_3() {
+    for cause in [Closed::Drain, Closed::WriteTimeout, Closed::PublishStalled] {
+        assert!(drops_will_behind(vec![Packet::PingReq; 3000], cause).await, "{cause:?}");
+        assert!(!drops_will_behind(vec![Packet::PingReq; 5000], cause).await, "{cause:?}: the search is bounded");
+        let lost = Packet::Publish(publish(QoS::AtLeastOnce, 6));
+        assert!(!drops_will_behind(vec![Packet::PingReq, lost], cause).await, "{cause:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_behind_gets_whole_packets_before_the_disconnect_of_a_drain() {
+    let bench = Bench::new();
+    let mut client = Client::new(bench.stream(1024), V5);
+    client.send(Packet::Connect(Box::new(connect(V5)))).await;
+    client.connack().await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 200 << 10))).await;
+    // A malformed packet that is not read before the drain does not change its reason.
+    sleep(SECOND).await;
+    client.send_bytes(&[0x80, 0x00]).await;
+    let reading = async {
+        sleep(SECOND / 2).await;
+        assert!(matches!(client.recv().await, Packet::Publish(_)));
+        client.expect_end(ReasonCode::ServerShuttingDown).await;
+    };
+    tokio::join!(bench.drain.run(100, SECOND), reading);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_unread_publishes_of_a_stalled_connection_are_routed_only_if_it_breaks_and_was_not_taken_over() {
+    let cases =
+        [(None, false, 0), (None, true, 1), (Some(Close::QueueFull), true, 1), (Some(Close::TakenOver), true, 0)];
+    for (close, is_broken, routed) in cases {
+        let bench = Bench::new();
+        let mut client = Client::new(bench.stream(1024), V5);
+        client.send(Packet::Connect(Box::new(connect(V5)))).await;
+        client.connack().await;
+        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 200 << 10))).await;
+        sleep(SECOND).await;
+        client.send_all(publishes(1)).await;
+        if let Some(close) = close {
+            bench.fake.close(close);
+        }
+        let _open = (!is_broken).then_some(client);
+        bench.all_over().await;
+        assert_eq!(begun(&bench), routed, "{close:?}, broken: {is_broken}");
+    }
 }
