@@ -94,7 +94,7 @@ impl Cache {
         }
         if self.bytes - former + bytes > BYTES {
             self.revoke(key);
-            return (None, known.is_some());
+            return (None, is_connected);
         }
         self.bytes = self.bytes - former + bytes;
         let is_changed = known.as_ref().is_some_and(|(_, grant)| grant.rules().as_deref() != Some(&rules));
@@ -109,7 +109,7 @@ impl Cache {
         };
         let (read, due) = (Instant::now(), Instant::now() + ttl);
         self.entries.insert(key.clone(), Entry { hash, bytes, read, due, grant: grant.clone() });
-        (Some(grant), is_changed)
+        (Some(grant), is_changed && is_connected)
     }
 
     /// Returns the connected clients that are to be read again, and forgets some of the others.
@@ -201,6 +201,14 @@ mod tests {
         cache.revoke(&key(1));
         assert!(used.rules().is_none());
         assert_eq!((cache.entries.len(), cache.bytes), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn new_rules_of_a_client_that_is_not_connected_are_no_change_for_connections() {
+        let mut cache = Cache::default();
+        for bytes in [10, 11, BYTES] {
+            assert!(!put(&mut cache, 1, bytes).1, "{bytes}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
