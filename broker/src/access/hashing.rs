@@ -1,11 +1,14 @@
 //! Bounded checks of passwords that people chose: as many at a time as there are cores. A caller that would wait too
 //! long is rejected.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
 use zeroize::Zeroizing;
 
 use super::hash::{Hash, Work};
@@ -24,7 +27,7 @@ pub(super) struct Hashing {
     /// Checks that may run at a time.
     workers: usize,
     /// One permit per free worker.
-    free: Semaphore,
+    free: Arc<Semaphore>,
     /// Checks that wait or run.
     waiting: AtomicUsize,
     /// Moving average of the duration of one check, in nanoseconds.
@@ -34,7 +37,7 @@ pub(super) struct Hashing {
 impl Hashing {
     pub(super) fn new(workers: usize) -> Self {
         let each = AtomicU64::new(nanos(FIRST_GUESS));
-        Self { workers, free: Semaphore::new(workers), waiting: AtomicUsize::new(0), each }
+        Self { workers, free: Arc::new(Semaphore::new(workers)), waiting: AtomicUsize::new(0), each }
     }
 
     /// Returns the position of the first hash that the password matches. If none does, it performs `rest`, and returns
@@ -48,30 +51,54 @@ impl Hashing {
         password: &[u8],
         hashes: Vec<Hash>,
         rest: Work,
-        is_limited: impl FnOnce() -> bool,
+        is_limited: impl FnOnce() -> bool + Send + 'static,
     ) -> Result<Option<usize>, Refused> {
         let job = Waiting::new(&self.waiting);
         let ahead = u64::try_from(job.ahead / self.workers).unwrap_or(u64::MAX);
         if Duration::from_nanos(self.each.load(Ordering::Relaxed).saturating_mul(ahead)) > LONGEST_WAIT {
             return Err(Refused::Busy);
         }
-        let Ok(Ok(_permit)) = timeout(TIMEOUT, self.free.acquire()).await else { return Err(Refused::Busy) };
-        if is_limited() {
-            return Err(Refused::Limited);
-        }
-        let password = Zeroizing::new(password.to_vec());
-        let checked = tokio::task::spawn_blocking(move || {
-            let begin = Instant::now();
-            let found = hashes.iter().position(|hash| hash.matches(&password));
-            if found.is_none() {
-                rest.perform(&password);
-            }
-            (found, begin.elapsed())
-        });
-        let Ok((found, took)) = checked.await else { return Err(Refused::Busy) };
+        let check = Check { password: Zeroizing::new(password.to_vec()), hashes, rest };
+        // A task of its own, because the caller may wait behind thousands of handshakes, and no worker may be idle meanwhile.
+        let checked = AbortOnDropHandle::new(tokio::spawn(check.run(self.free.clone(), is_limited)));
+        let Checked { found, took, .. } = checked.await.map_err(|_| Refused::Busy)??;
         let before = self.each.load(Ordering::Relaxed);
         self.each.store(before - before / 8 + nanos(took) / 8, Ordering::Relaxed);
         Ok(found)
+    }
+}
+
+/// The arguments of [`Hashing::find`].
+struct Check {
+    password: Zeroizing<Vec<u8>>,
+    hashes: Vec<Hash>,
+    rest: Work,
+}
+
+/// The result of a [`Check`].
+struct Checked {
+    found: Option<usize>,
+    took: Duration,
+    /// A failure keeps its worker until the caller has it. Otherwise guesses would be checked faster than they are counted.
+    _worker: Option<OwnedSemaphorePermit>,
+}
+
+impl Check {
+    /// Waits for a worker and computes the hashes. A computation that has begun keeps its worker, also if nobody waits for it.
+    async fn run(self, free: Arc<Semaphore>, is_limited: impl FnOnce() -> bool) -> Result<Checked, Refused> {
+        let Ok(Ok(worker)) = timeout(TIMEOUT, free.acquire_owned()).await else { return Err(Refused::Busy) };
+        if is_limited() {
+            return Err(Refused::Limited);
+        }
+        let checked = spawn_blocking(move || {
+            let begin = Instant::now();
+            let found = self.hashes.iter().position(|hash| hash.matches(&self.password));
+            if found.is_none() {
+                self.rest.perform(&self.password);
+            }
+            Checked { found, took: begin.elapsed(), _worker: found.is_none().then_some(worker) }
+        });
+        checked.await.map_err(|_| Refused::Busy)
     }
 }
 
@@ -101,10 +128,9 @@ impl Drop for Waiting<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD_NO_PAD;
+    use futures::FutureExt as _;
     use sha2::{Digest as _, Sha256};
 
     use super::*;
@@ -121,6 +147,24 @@ mod tests {
         let rest = Work::of(&hashes);
         assert_eq!(hashing.find(b"new", hashes.clone(), rest.clone(), || false).await, Ok(Some(1)));
         assert_eq!(hashing.find(b"other", hashes, rest, || false).await, Ok(None));
+    }
+
+    /// Polls 100 checks of a password twice, as for callers that get a turn once a second. Returns how many are complete.
+    async fn complete_in_two_turns(password: &[u8]) -> usize {
+        let hashing = Hashing::new(1);
+        let check = |_| hashing.find(password, vec![hash(b"right")], Work::default(), || false).boxed();
+        let mut checks: Vec<_> = (0..100).map(check).collect();
+        checks.retain_mut(|check| check.now_or_never().is_none());
+        // The paused clock advances only when no task runs and no hash is computed.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        checks.retain_mut(|check| tokio::task::unconstrained(check).now_or_never().is_none());
+        100 - checks.len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn right_passwords_are_checked_while_their_callers_wait_for_a_turn_but_guesses_are_not() {
+        assert_eq!(complete_in_two_turns(b"right").await, 100);
+        assert_eq!(complete_in_two_turns(b"wrong").await, 1);
     }
 
     #[tokio::test(start_paused = true)]

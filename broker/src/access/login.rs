@@ -43,9 +43,9 @@ impl Access {
         certificate: &[CertificateName],
     ) -> Result<Arc<Principal>, Failure> {
         let (name, secret) = (username.unwrap_or_default(), password.unwrap_or_default());
-        let client = Client { username: name, password: secret, client_id, peer, certificate };
+        let client = Client { username: name, password: secret, client_id, peer, certificate, is_counted: false };
         let is_anonymous = self.inner.options.anonymous && username.is_none() && password.is_none();
-        self.conclude(self.identify(client, is_anonymous).await, client_id, peer)
+        self.conclude(self.identify(client, is_anonymous).await, client_id)
     }
 
     /// Performs one step of an enhanced authentication with the method `SCRAM-SHA-256` or `JWT`. `exchange` is the state after
@@ -59,10 +59,10 @@ impl Access {
         request: AuthRequest<'_>,
     ) -> Result<AuthStep<Exchange, Principal>, Failure> {
         let AuthRequest { method, data, username, client_id, peer } = request;
+        let client = Client { username, password: data, client_id, peer, certificate: &[], is_counted: false };
         let step = match method {
-            scram::METHOD if self.accepts(Credentials::Scram) => self.scram_step(exchange, request),
+            scram::METHOD if self.accepts(Credentials::Scram) => self.scram_step(exchange, &client),
             JWT if self.accepts(Credentials::Jwt) || self.accepts(Credentials::ServiceAccount) => {
-                let client = Client { username, password: data, client_id, peer, certificate: &[] };
                 self.identify_by_token(&client).map(|principal| AuthStep::Done(principal, None))
             }
             _ => return Err(Failure::BadMethod),
@@ -72,18 +72,18 @@ impl Access {
             Ok(AuthStep::Done(principal, data)) => (Ok(principal), data),
             Err(refused) => (Err(refused), None),
         };
-        Ok(AuthStep::Done(self.conclude(identified, client_id, peer)?, data))
+        if matches!(identified, Err(Refused::Unknown | Refused::Wrong)) {
+            self.inner.passwords.note_failure(&client);
+        }
+        Ok(AuthStep::Done(self.conclude(identified, client_id)?, data))
     }
 
     /// Checks the client id and counts the result of a login.
-    fn conclude(&self, identified: Identified, client_id: &str, peer: IpAddr) -> Result<Arc<Principal>, Failure> {
+    fn conclude(&self, identified: Identified, client_id: &str) -> Result<Arc<Principal>, Failure> {
         let (result, counted) = match identified {
             Ok(principal) if principal.may_take(client_id) => (Ok(principal), AuthResult::Success),
             Ok(_) => (Err(Failure::NotAuthorized), AuthResult::NotAuthorized),
-            Err(Refused::Unknown | Refused::Wrong) => {
-                self.inner.passwords.note_failure(peer);
-                (Err(Failure::BadCredentials), AuthResult::BadCredentials)
-            }
+            Err(Refused::Unknown | Refused::Wrong) => (Err(Failure::BadCredentials), AuthResult::BadCredentials),
             Err(Refused::Busy) => (Err(Failure::Busy), AuthResult::Busy),
             Err(Refused::Limited) => (Err(Failure::Busy), AuthResult::RateLimit),
             Err(Refused::Unavailable) => (Err(Failure::Unavailable), AuthResult::Unavailable),
@@ -123,28 +123,42 @@ impl Access {
     }
 
     /// A user of the document is never looked up elsewhere, whatever its password is. A failure takes the time of the document and
-    /// that of the sources, wherever the user is.
+    /// that of the sources, wherever the user is, and counts for the address.
     async fn identify_by_password(&self, users: &Users, client: Client<'_>) -> Identified {
         let (sources, passwords) = (self.sources(), &self.inner.passwords);
         let is_in_document = sources.is_empty() || users.has(client.username);
-        let found = if is_in_document {
+        let was_limited = passwords.is_limited(&client);
+        let (found, asked) = if is_in_document {
             // No password matches the user "".
             let username = if self.accepts(Credentials::Password) { client.username } else { "" };
-            passwords.check(users, &Client { username, ..client }).await
+            (passwords.check(users, &Client { username, ..client }).await, 0)
         } else {
-            look_up(&sources, client).await.and_then(|principal| complete(&principal, users))
+            look_up(&sources, users, client).await
         };
+        if !matches!(found, Err(Refused::Unknown | Refused::Wrong)) {
+            return found;
+        }
         // Nobody hashes a password that is longer.
-        let has_failed = matches!(found, Err(Refused::Unknown | Refused::Wrong));
-        if has_failed && client.password.len() <= MAX_PASSWORD_BYTES {
-            if is_in_document {
-                for source in sources {
-                    source.pretend(client).await;
-                }
-            } else if passwords.compare(&client, &[], &users.work).await == Err(Refused::Limited) {
-                // A user of the document gets this answer, so another one would tell which names the document has.
-                return Err(Refused::Limited);
-            }
+        if client.password.len() > MAX_PASSWORD_BYTES {
+            passwords.note_failure(&client);
+            return found;
+        }
+        let (asked, others) = sources.split_at(asked);
+        // A source may refuse without a look at the limit, as one of tokens does. The hashes of the document then come first, so that
+        // this name meets the limit in the same way as those of the document.
+        let is_document_next =
+            !is_in_document && (was_limited || asked.iter().all(|source| source.kind() == Credentials::Jwt));
+        if is_document_next && passwords.compare(&client, &[], &users.work).await == Err(Refused::Limited) {
+            return Err(Refused::Limited);
+        }
+        // Before the remaining work, behind which all guesses that came at once would pass the limit.
+        passwords.note_failure(&client);
+        let client = Client { is_counted: true, ..client };
+        for source in others {
+            source.pretend(client).await;
+        }
+        if !is_in_document && !is_document_next {
+            passwords.compare(&client, &[], &users.work).await.ok();
         }
         found
     }
@@ -167,11 +181,12 @@ impl Access {
         verified.inspect_err(log).ok().map(|ends| user.until(ends))
     }
 
-    /// Both steps read the document in force, so a user that is deleted between them is refused.
+    /// Both steps read the document in force, so a user that is deleted between them is refused. The message of a step takes
+    /// the place of the client's password.
     fn scram_step(
         &self,
         exchange: Option<Exchange>,
-        request: AuthRequest<'_>,
+        client: &Client<'_>,
     ) -> Result<AuthStep<Exchange, Principal>, Refused> {
         let (users, passwords) = (self.users()?, &self.inner.passwords);
         let Some(exchange) = exchange else {
@@ -181,21 +196,21 @@ impl Access {
                 keys.map_or(unknown, |keys| keys.salt.clone())
             };
             let (exchange, challenge) =
-                Exchange::begin(request.data, &scram::nonce(), salt_of).ok_or(Refused::Wrong)?;
-            let is_same_user = request.username.is_empty() || request.username == exchange.username();
+                Exchange::begin(client.password, &scram::nonce(), salt_of).ok_or(Refused::Wrong)?;
+            let is_same_user = client.username.is_empty() || client.username == exchange.username();
             return if is_same_user {
                 Ok(AuthStep::Challenge(exchange, challenge.into()))
             } else {
                 Err(Refused::Wrong)
             };
         };
-        let answer = exchange.read(request.data).ok_or(Refused::Wrong)?;
+        let answer = exchange.read(client.password).ok_or(Refused::Wrong)?;
         let user = users.get(exchange.username());
         let proved = user.zip(answer.verify(user.iter().flat_map(|user| user.proofs.valid())));
         // Here and not in the first step, or a client could begin many exchanges before its first failure. Generated passwords
         // are exempt, so that clients behind one address do not lock each other out.
         let is_exempt = proved.as_ref().and_then(|(_, (proof, _))| proof.scram()).is_some_and(|keys| keys.is_generated);
-        if passwords.is_limited(request.peer) && !is_exempt {
+        if passwords.is_limited(client) && !is_exempt {
             return Err(Refused::Limited);
         }
         let (user, (proof, signature)) = proved.ok_or(Refused::Wrong)?;
@@ -204,23 +219,15 @@ impl Access {
     }
 }
 
-/// Asks the sources for a user that the document does not have. A wrong password takes the time of all sources, as for a user of the
-/// document: the client can choose which one refuses it.
-async fn look_up(sources: &[&dyn UserSource], client: Client<'_>) -> Identified {
-    let mut sources = sources.iter();
-    while let Some(source) = sources.next() {
+/// Asks the sources for a user that the document does not have, until one decides. Also returns how many were asked.
+async fn look_up(sources: &[&dyn UserSource], users: &Users, client: Client<'_>) -> (Identified, usize) {
+    for (position, source) in sources.iter().enumerate() {
         match source.authenticate(client).await {
             Err(Refused::Unknown) => {}
-            Err(Refused::Wrong) if client.password.len() <= MAX_PASSWORD_BYTES => {
-                for later in sources {
-                    later.pretend(client).await;
-                }
-                return Err(Refused::Wrong);
-            }
-            decided => return decided,
+            decided => return (decided.and_then(|principal| complete(&principal, users)), position + 1),
         }
     }
-    Err(Refused::Unknown)
+    (Err(Refused::Unknown), sources.len())
 }
 
 /// Returns the user of a source with the rules of its groups. Refuses it if the document has its name: a token may name another

@@ -40,6 +40,9 @@ pub(super) struct Client<'a> {
     pub(super) peer: IpAddr,
     /// Names in its certificate, which was verified; empty without one.
     pub(super) certificate: &'a [CertificateName],
+    /// True once the login has failed and counts for its address. The rest of its work only hides where its user is, so the limit of
+    /// the address does not apply to it.
+    pub(super) is_counted: bool,
 }
 
 /// Why a client is not admitted.
@@ -200,6 +203,7 @@ mod tests {
             self.asked.lock().push(client.username.to_owned());
             Box::pin(async move {
                 match client.username {
+                    _ if self.context.passwords.is_limited(&client) => Err(Refused::Limited),
                     "nobody" => Err(Refused::Unavailable),
                     name if name != self.name => Err(Refused::Unknown),
                     name if client.password != name.as_bytes() => Err(Refused::Wrong),
@@ -208,9 +212,9 @@ mod tests {
             })
         }
 
-        fn pretend<'a>(&'a self, _client: Client<'a>) -> BoxFuture<'a, ()> {
-            *self.pretended.lock() += 1;
-            Box::pin(std::future::ready(()))
+        fn pretend<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, ()> {
+            *self.pretended.lock() += u32::from(!self.context.passwords.is_limited(&client));
+            Box::pin(tokio::task::yield_now())
         }
 
         fn follow(self: Arc<Self>, shutdown: CancellationToken) -> BoxFuture<'static, ()> {
@@ -265,6 +269,16 @@ mod tests {
         let (access, sources) = open(["bob", "carl"]).await;
         assert_eq!(login(&access, "bob", "guess").await.unwrap_err(), Failure::BadCredentials);
         assert_eq!(sources.map(|source| *source.pretended.lock()), [0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_guess_counts_before_it_takes_the_time_of_the_other_sources_and_takes_it_also_as_the_last_one() {
+        for name in ["ann", "bob"] {
+            let (access, [_, second]) = open(["bob", "carl"]).await;
+            let guesses = futures::future::join_all((0..30).map(|_| login(&access, name, "guess"))).await;
+            let compared = guesses.iter().filter(|guess| matches!(guess, Err(Failure::BadCredentials))).count();
+            assert_eq!((compared, *second.pretended.lock()), (20, 20), "{name}");
+        }
     }
 
     #[tokio::test]

@@ -5,7 +5,6 @@
 //! address from which they came.
 
 use std::hint::black_box;
-use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +35,7 @@ pub(super) struct Passwords {
     key: [u8; 32],
     cache: Mutex<PasswordCache>,
     /// Failed attempts by address.
-    failures: Addresses,
+    failures: Arc<Addresses>,
     /// Queue of checks against hashes.
     hashing: Hashing,
     observer: Arc<dyn Observer>,
@@ -48,7 +47,7 @@ impl Passwords {
         Self {
             key: rand::random(),
             cache: Mutex::default(),
-            failures: Addresses::new(FAILURES),
+            failures: Arc::new(Addresses::new(FAILURES)),
             hashing: Hashing::new(workers),
             observer,
         }
@@ -93,7 +92,7 @@ impl Passwords {
             return Ok(position);
         }
         // Bounds hashing and the number of guesses per address.
-        if self.is_limited(client.peer) {
+        if self.is_limited(client) {
             return Err(Refused::Limited);
         }
         let found = self.find(work, hashes, client).await?;
@@ -103,14 +102,16 @@ impl Passwords {
         found.ok_or(Refused::Wrong)
     }
 
-    /// Returns whether clients from this address failed too often.
-    pub(super) fn is_limited(&self, peer: IpAddr) -> bool {
-        self.failures.is_limited(peer)
+    /// Returns whether a login may not go on, because clients from its address failed too often.
+    pub(super) fn is_limited(&self, client: &Client<'_>) -> bool {
+        !client.is_counted && self.failures.is_limited(client.peer)
     }
 
-    /// Records that a client from this address has not proved to be its user.
-    pub(super) fn note_failure(&self, peer: IpAddr) {
-        self.failures.note(peer);
+    /// Records that a client has not proved to be its user, unless that is already counted.
+    pub(super) fn note_failure(&self, client: &Client<'_>) {
+        if !client.is_counted {
+            self.failures.note(client.peer);
+        }
     }
 
     /// Returns the position of the hash that matches among the user's own.
@@ -120,7 +121,8 @@ impl Passwords {
         }
         let rest = work.without(&Work::of(own.iter().copied()));
         // Guesses that came at once have all passed the limit before the first of them failed.
-        let is_limited = || self.is_limited(client.peer);
+        let (failures, Client { peer, is_counted, .. }) = (self.failures.clone(), *client);
+        let is_limited = move || !is_counted && failures.is_limited(peer);
         self.hashing.find(client.password, own.iter().copied().cloned().collect(), rest, is_limited).await
     }
 

@@ -76,14 +76,14 @@ impl Http {
             return Err(Refused::Unknown);
         }
         // Bounds the requests for one address too.
-        if self.context.passwords.is_limited(client.peer) {
+        if self.context.passwords.is_limited(&client) {
             return Err(Refused::Limited);
         }
         let answer = self.ask(&client).await?;
         match answer.result {
             // Many servers answer 200 at a wrong URL, and a login can come before the first probe.
             Verdict::Allow if self.dialect == Dialect::Emqx4 && !self.is_selective.load(Ordering::Relaxed) => {
-                self.ask(&Client { username: "", password: &[], client_id: "", ..client }).await?;
+                self.ask(&nobody(&client)).await?;
             }
             Verdict::Allow => {}
             Verdict::Deny => return Err(Refused::Wrong),
@@ -121,14 +121,15 @@ impl Http {
     async fn ask(&self, client: &Client<'_>) -> Result<Answer, Refused> {
         let Ok(password) = std::str::from_utf8(client.password) else {
             // A user of the document takes this time too.
-            self.pretend(*client).await;
-            return Err(Refused::Wrong);
+            let asked = Box::pin(self.ask(&nobody(client))).await;
+            let not_asked = asked.err().filter(|refused| matches!(refused, Refused::Limited | Refused::Busy));
+            return Err(not_asked.unwrap_or(Refused::Wrong));
         };
         let peerhost = client.peer.to_canonical().to_string();
         let login = Login { username: client.username, password, clientid: client.client_id, peerhost: &peerhost };
         let turn = self.remote.turn().await?;
         // Guesses that came at once have all passed the limit before the first of them failed.
-        if self.context.passwords.is_limited(client.peer) {
+        if self.context.passwords.is_limited(client) {
             return Err(Refused::Limited);
         }
         let answer = self.post(&login).await;
@@ -151,7 +152,7 @@ impl Http {
         log_refusal!(client.username, error = error, "failed to look up a user at the HTTP service");
         // A service may refuse a wrong password in this way, such as with status 401. The caller counts only clear refusals.
         if !error.is_failure() && !client.username.is_empty() {
-            self.context.passwords.note_failure(client.peer);
+            self.context.passwords.note_failure(client);
         }
         Err(Refused::Unavailable)
     }
@@ -180,6 +181,11 @@ impl Http {
     }
 }
 
+/// Returns a login from the same address that no service admits.
+fn nobody<'a>(client: &Client<'a>) -> Client<'a> {
+    Client { username: "", password: &[], client_id: "", ..*client }
+}
+
 impl UserSource for Http {
     fn kind(&self) -> Credentials {
         Credentials::Http
@@ -191,7 +197,7 @@ impl UserSource for Http {
 
     fn pretend<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            self.ask(&Client { username: "", password: &[], client_id: "", ..client }).await.ok();
+            self.ask(&nobody(&client)).await.ok();
         })
     }
 

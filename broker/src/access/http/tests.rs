@@ -151,7 +151,8 @@ async fn a_connection_that_is_closed_for_one_client_is_no_outage_but_a_closed_po
     let credentials = disk.mount.path().into();
     let settings = Settings { url, credentials, superusers: false, dialect: Dialect::Emqx5, groups: vec![] };
     let http = Http::open(&settings, SourceContext::new(Arc::new(Counts::default())));
-    let client = Client { username: "eve", password: b"x", client_id: "c1", peer: PEER, certificate: &[] };
+    let client =
+        Client { username: "eve", password: b"x", client_id: "c1", peer: PEER, certificate: &[], is_counted: false };
     // It closes the first connection, answers on the second, and then closes its port.
     let service = tokio::spawn(async move {
         drop(listener.accept().await.unwrap());
@@ -178,7 +179,7 @@ async fn refusing(disk: &Disk) -> Http {
 }
 
 const GUESS: Client<'static> =
-    Client { username: "ann", password: b"x", client_id: "c1", peer: PEER, certificate: &[] };
+    Client { username: "ann", password: b"x", client_id: "c1", peer: PEER, certificate: &[], is_counted: false };
 
 #[tokio::test]
 async fn guesses_that_the_service_refuses_by_a_status_slow_their_address_down() {
@@ -196,15 +197,17 @@ async fn guesses_that_the_service_refuses_by_a_status_slow_their_address_down() 
 #[tokio::test(start_paused = true)]
 async fn a_guess_that_has_waited_is_not_sent_if_its_address_has_failed_too_often_meanwhile() {
     let disk = Disk::new();
-    let http = refusing(&disk).await;
-    let turns = join_all((0..AT_A_TIME).map(|_| http.remote.turn())).await;
-    let mut guess = Box::pin(http.login(GUESS));
-    assert!(guess.as_mut().now_or_never().is_none());
-    for _ in 0..30 {
-        http.context.passwords.note_failure(PEER);
+    for password in [b"x", b"\xff"] {
+        let http = refusing(&disk).await;
+        let turns = join_all((0..AT_A_TIME).map(|_| http.remote.turn())).await;
+        let mut guess = Box::pin(http.login(Client { password, ..GUESS }));
+        assert!(guess.as_mut().now_or_never().is_none());
+        for _ in 0..30 {
+            http.context.passwords.note_failure(&GUESS);
+        }
+        drop(turns);
+        assert_eq!(guess.await.err(), Some(Refused::Limited), "{password:?}");
     }
-    drop(turns);
-    assert_eq!(guess.await.err(), Some(Refused::Limited));
 }
 
 #[tokio::test]

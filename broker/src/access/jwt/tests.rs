@@ -180,7 +180,14 @@ fn another_key_is_used_and_a_bad_one_is_not() {
     let source = Jwt::open(&settings(&disk, None), SourceContext::new(Arc::new(Counts::default())));
     let Keys::Mounted(mounted) = &source.keys else { panic!("there is no URL") };
     let good = token(&json!({}));
-    let client = Client { username: "", password: good.as_bytes(), client_id: "c1", peer: PEER, certificate: &[] };
+    let client = Client {
+        username: "",
+        password: good.as_bytes(),
+        client_id: "c1",
+        peer: PEER,
+        certificate: &[],
+        is_counted: false,
+    };
     let enter = |key: &str| {
         std::fs::write(disk.mount.path().join(JWT_SECRET), key).unwrap();
         mounted.reload();

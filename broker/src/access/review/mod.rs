@@ -57,7 +57,9 @@ impl Access {
         let ReviewRequest { username, client_id, address, .. } = request;
         let peer = if address.is_empty() { Ok(Ipv4Addr::UNSPECIFIED.into()) } else { address.parse::<IpAddr>() };
         let peer = peer.map_err(|error| ReviewError::Invalid(error.to_string()))?;
-        let found = self.describe(Client { username, password: &[], client_id, peer, certificate: &[] }).await;
+        let found = self
+            .describe(Client { username, password: &[], client_id, peer, certificate: &[], is_counted: false })
+            .await;
         let Some((mut user, mut who)) = found.map_err(|_| ReviewError::Unavailable)? else {
             let reason = format!("neither an MqttUser nor a database has a user {username:?} that can log in");
             return Ok(Review { reply: refusal(&reason), proposed: None });

@@ -93,10 +93,10 @@ impl Sql {
             return Principal::granted(client.username, &grant, &self.context.observer).ok_or(Refused::Unknown);
         }
         // Bounds the queries for one address too.
-        if passwords.is_limited(client.peer) {
+        if passwords.is_limited(&client) {
             return Err(Refused::Limited);
         }
-        let found = self.find_for_login(&key).await?;
+        let found = self.find_for_login(&client).await?;
         let hashes: Vec<&Hash> = found.iter().filter_map(|found| found.hash.as_ref().ok()).collect();
         let work = self.work(&hashes);
         let compared = passwords.compare(&client, &hashes, &work).await;
@@ -130,7 +130,7 @@ impl Sql {
     /// Makes the query and the work of a login with an unknown name: no user has an empty one.
     async fn refuse(&self, client: Client<'_>) {
         let nobody = Client { username: "", ..client };
-        if self.find_for_login(&Key::of(&nobody)).await.is_ok() {
+        if self.find_for_login(&nobody).await.is_ok() {
             self.context.passwords.compare(&nobody, &[], &self.work(&[])).await.ok();
         }
     }
@@ -143,16 +143,16 @@ impl Sql {
     }
 
     /// Waits for a turn, and reads the user of a client that has proved nothing yet.
-    async fn find_for_login(&self, client: &Key) -> Result<Option<Found>, Refused> {
+    async fn find_for_login(&self, client: &Client<'_>) -> Result<Option<Found>, Refused> {
         let (_turn, passwords) = (self.remote.turn().await?, &self.context.passwords);
         // Guesses that came at once have all passed the limit before the first of them failed.
-        if passwords.is_limited(client.peer) {
+        if passwords.is_limited(client) {
             return Err(Refused::Limited);
         }
-        let found = self.find(client).await;
+        let found = self.find(&Key::of(client)).await;
         // A stranger can choose a name for which the query fails. The caller counts only clear refusals.
         if found.is_err() && !self.remote.is_down() {
-            passwords.note_failure(client.peer);
+            passwords.note_failure(client);
         }
         found
     }
