@@ -26,6 +26,8 @@ const (
 	caseSubscribe      = "subscribe-single"
 	caseRetained       = "retained"
 	caseSessions       = "new-sessions"
+	caseStormTransient = "storm-transient"
+	caseStormDurable   = "storm-durable"
 )
 
 // scenario is a case that runs against a started broker.
@@ -36,7 +38,7 @@ type scenario struct {
 }
 
 // suits returns whether the broker can run the case. rumqttd keeps messages for an absent client only in a ring buffer, and
-// NATS refuses subscriptions after about a thousand sessions.
+// NATS refuses subscriptions after about a thousand sessions. The storms compare builds of Covey.
 func (s scenario) suits(broker string) bool {
 	if strings.HasPrefix(broker, nameMinimal) {
 		return slices.Contains(minimalCases, s.name)
@@ -46,6 +48,8 @@ func (s scenario) suits(broker string) bool {
 		return broker != nameRumqttd
 	case caseMany, caseSessions:
 		return !strings.HasPrefix(broker, nameNats)
+	case caseStormTransient, caseStormDurable:
+		return strings.HasPrefix(broker, nameNow)
 	default:
 		return true
 	}
@@ -72,4 +76,6 @@ var scenarios = []scenario{
 	load{name: caseMany, qos: 1, lanes: 400, subscribers: 1, window: 4}.scenario(),
 	{caseSessions, 0, connects{name: caseSessions, workers: 64, durable: true}.run},
 	{caseRetained, 0, publishRetained},
+	{caseStormTransient, 0, storm{name: caseStormTransient, clients: 3000, filters: 100}.run},
+	{caseStormDurable, 0, storm{name: caseStormDurable, durable: true, clients: 10_000, filters: 30}.run},
 }

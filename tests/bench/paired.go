@@ -32,7 +32,8 @@ func (o options) measurePaired(directory string) ([]string, error) {
 
 func (o options) measurePair(all *table, pair []candidate, brokers [2]*running) {
 	for _, s := range scenarios {
-		if !o.selects(s) {
+		// Two such storms would need more sockets than many systems allow a process.
+		if !o.selects(s) || s.name == caseStormDurable {
 			continue
 		}
 		var results [2]outcome
