@@ -6,6 +6,13 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+/// Frees a value on the blocking pool. A hundred thousand filters take tens of milliseconds, for which no task should wait.
+pub(crate) fn drop_in_background(value: impl Send + 'static) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn_blocking(move || drop(value));
+    }
+}
+
 /// Starts the tasks of a node; cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Tasks {

@@ -3,9 +3,12 @@
 //! The runtime makes a task yield after 128 operations, and not at all while its futures are ready without one. One message can have
 //! thousands of receivers, so that would leave a node with one or two threads without heartbeats.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 
 use covey_mqtt::crowding;
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 /// Time of work after which other tasks run.
@@ -30,6 +33,19 @@ impl Turn {
         let (began, (done, is_crowded)) = (Instant::now(), crowding::watch(work));
         self.0 += if is_crowded { TURN } else { began.elapsed() };
         done
+    }
+
+    /// Waits for a future without tokio's budget, and counts the time that its polls take.
+    ///
+    /// Within the budget, only a few of many ready futures in a `FuturesUnordered` proceed, and all others are polled in vain.
+    pub(crate) async fn poll_all<F: Future>(&mut self, futures: F) -> F::Output {
+        let mut futures = pin!(unconstrained(futures));
+        poll_fn(|cx| {
+            let (began, polled) = (Instant::now(), futures.as_mut().poll(cx));
+            self.0 += began.elapsed();
+            polled
+        })
+        .await
     }
 }
 

@@ -69,13 +69,18 @@ impl MetaState {
         receivers(&self.tree, name, |_, qos| Some(*qos), |highest, qos| *highest = (*highest).max(*qos))
     }
 
-    /// Routes of one shard: filters with their highest QoS.
-    pub fn routes_of(&self, shard: ShardId) -> impl Iterator<Item = (&str, QoS)> {
-        let first = (shard, Box::<str>::from(""));
+    /// Returns the routes of a shard in the order of their filters, from `first` on.
+    pub fn routes_from(&self, shard: ShardId, first: &str) -> impl Iterator<Item = (&str, QoS)> + use<'_> {
+        let first = (shard, Box::<str>::from(first));
         self.routes
             .range(first..)
             .take_while(move |((owner, _), _)| *owner == shard)
             .map(|((_, filter), qos)| (&**filter, *qos))
+    }
+
+    /// Returns the number of the last fence or change of a shard's routes; 0 before the first.
+    pub fn order_of(&self, shard: ShardId) -> u64 {
+        self.fences.get(&shard).copied().unwrap_or_default()
     }
 
     /// Returns the highest QoS of a shard's subscriptions with exactly this filter; `None` if there is no route.

@@ -1,5 +1,7 @@
 //! Read access for the shard's leader: sessions, routes, wills and bodies.
 
+use std::ops::Bound;
+
 use covey_codec::QoS;
 use covey_types::{NodeEpoch, NodeId, OwnerEpoch};
 
@@ -42,6 +44,11 @@ impl ShardState {
         Some((*id, self.sessions.get(id)?))
     }
 
+    /// Returns the same if the connection with this owner epoch holds the session.
+    pub fn session_held_by(&self, client: &str, owner: OwnerEpoch) -> Option<(SessionId, &Session)> {
+        self.session_of(client).filter(|(_, session)| session.is_held_by(owner))
+    }
+
     /// All sessions, transient ones included, in the order of their numbers.
     pub fn sessions(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.sessions.iter().map(|(id, session)| (*id, &**session))
@@ -73,17 +80,17 @@ impl ShardState {
         self.filters.get(filter)?.highest()
     }
 
-    /// All filters that have a subscription, each with its highest QoS.
-    pub fn routes(&self) -> impl Iterator<Item = (&str, QoS)> {
-        self.filters.iter().filter_map(|(filter, counts)| Some((&**filter, counts.highest()?)))
+    /// Returns the filters that have a subscription, each with its highest QoS, in their order from `first` on.
+    pub fn routes_from(&self, first: &str) -> impl Iterator<Item = (&str, QoS)> + use<'_> {
+        let filters = self.filters.range::<str, _>((Bound::Included(first), Bound::Unbounded));
+        filters.filter_map(|(filter, counts)| Some((&**filter, counts.highest()?)))
     }
 
     /// Returns the filters whose retained messages the session still awaits; empty if `owner` does not hold the
     /// session.
     pub fn awaiting(&self, client: &str, owner: OwnerEpoch) -> Vec<Box<str>> {
-        let session = self.session_of(client).map(|(_, session)| session);
-        let held = session.filter(|session| session.is_held_by(owner));
-        held.map(|session| session.awaiting.keys().cloned().collect()).unwrap_or_default()
+        let held = self.session_held_by(client, owner);
+        held.map(|(_, session)| session.awaiting.keys().cloned().collect()).unwrap_or_default()
     }
 
     /// Wills that wait to be published, by number.

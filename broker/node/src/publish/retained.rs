@@ -111,6 +111,11 @@ impl Reading {
         Self { after: Some(Position::behind(topic.as_bytes())), ..self }
     }
 
+    /// Returns the reading as of a [read index](RetainedMessages::read_index) that was asked for after all nodes knew the subscription.
+    pub(crate) fn with_read_index(self, index: u64) -> Self {
+        Self { as_of: Some(index), ..self }
+    }
+
     /// Returns a new reading for the same subscription.
     pub(crate) fn again(self) -> Self {
         Self { as_of: None, after: None, ..self }

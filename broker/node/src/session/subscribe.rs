@@ -11,6 +11,7 @@ use covey_core::topic::Filter;
 use covey_mqtt::session::{Delivery, Subscription};
 use futures::future::{BoxFuture, FutureExt as _, join_all};
 use tokio::sync::oneshot::{self, error::RecvError};
+use tokio::time::Instant;
 
 use super::local::SessionState;
 use super::node_session::NodeSession;
@@ -22,6 +23,32 @@ use crate::transient::{Admission, Request};
 /// Longest time that a SUBSCRIBE or UNSUBSCRIBE goes on after its connection has ended. A shard may have no majority, and a
 /// client that connects again and again must not leave more behind each time.
 const REQUEST_PATIENCE: Duration = Duration::from_secs(10);
+
+/// Age from which a [`ReadPoint`] serves no further filter. A topic that is replaced after it comes only as a live copy, which may be
+/// dropped at QoS 0.
+const READ_POINT_AGE: Duration = Duration::from_secs(1);
+
+/// The point in time as of which a transient session reads retained messages. All requests that were queued before it share it, so a
+/// SUBSCRIBE takes one ReadIndex round and one barrier however many filters it has.
+#[derive(Debug, Default)]
+struct ReadPoint {
+    /// Read index of the retained group, and when its round has ended; `None` until then.
+    index: Option<(u64, Instant)>,
+    /// True once the live copies before that index are no longer hints.
+    is_behind_hints: bool,
+}
+
+impl ReadPoint {
+    /// Returns the read index. It is that of `round` if there is no recent one.
+    async fn index<F: Future<Output = u64>>(&mut self, round: impl FnOnce() -> F) -> u64 {
+        if let Some((index, _)) = self.index.filter(|(_, ended)| ended.elapsed() < READ_POINT_AGE) {
+            return index;
+        }
+        let index = round().await;
+        *self = Self { index: Some((index, Instant::now())), is_behind_hints: false };
+        index
+    }
+}
 
 impl NodeSession {
     /// Completes a SUBSCRIBE or UNSUBSCRIBE that holds `bytes` of memory.
@@ -148,13 +175,17 @@ impl NodeSession {
 
     /// Sends retained messages for the new subscriptions of a transient session, each when the client has room for it.
     async fn send_retained(&self) {
+        let mut point = ReadPoint::default();
         loop {
-            let request = match &mut *self.local.state.lock() {
-                SessionState::Transient(session) => session.next_request(),
+            let next = match &mut *self.local.state.lock() {
+                SessionState::Transient(session) => session.next_request().zip(Some(session.take_has_new_requests())),
                 SessionState::Durable(_) => None,
             };
-            let Some(request) = request else { return };
-            self.send_requested(&request).await;
+            let Some((request, has_new_requests)) = next else { return };
+            if has_new_requests {
+                point = ReadPoint::default();
+            }
+            self.send_requested(&request, &mut point).await;
             if let SessionState::Transient(session) = &mut *self.local.state.lock() {
                 session.end_request(&request);
             }
@@ -162,10 +193,15 @@ impl NodeSession {
     }
 
     /// Sends the retained messages for one SUBSCRIBE.
-    async fn send_requested(&self, request: &Request) {
+    async fn send_requested(&self, request: &Request, point: &mut ReadPoint) {
+        let index = tokio::select! {
+            index = point.index(|| self.context.retained.read_index()) => index,
+            () = self.until_unwanted(request) => return,
+        };
         let not_from = request.wanted.no_local.then(|| (*self.local.client).into());
-        let mut rest = Some(Reading::new(request.filter.clone(), self.local.principal.clone(), not_from, None));
-        let mut is_behind_hints = false;
+        let mut rest = Some(
+            Reading::new(request.filter.clone(), self.local.principal.clone(), not_from, None).with_read_index(index),
+        );
         while let Some(reading) = rest {
             let (mut found, next) = tokio::select! {
                 slice = self.context.retained.read(reading) => slice,
@@ -177,8 +213,8 @@ impl NodeSession {
             }
             let mut topics = self.local.backlog.records();
             topics.set(found.iter().map(|found| found.topic.len()).sum());
-            // Live copies of the messages that these have replaced may still be hints. All slices are as of the first one.
-            if !found.is_empty() && !std::mem::replace(&mut is_behind_hints, true) {
+            // Live copies of the messages that these have replaced may still be hints.
+            if !found.is_empty() && !std::mem::replace(&mut point.is_behind_hints, true) {
                 self.context.handoff.barrier(self.local.epoch).await;
             }
             for found in &found {
@@ -187,10 +223,8 @@ impl NodeSession {
                 }
             }
             rest = next;
-            if rest.is_some() {
-                // The slice may have had nothing to wait for.
-                tokio::task::yield_now().await;
-            }
+            // The slice may have had nothing to wait for.
+            tokio::task::yield_now().await;
         }
     }
 
@@ -297,5 +331,21 @@ fn granted_qos(qos: QoS) -> ReasonCode {
         QoS::AtMostOnce => ReasonCode::Success,
         QoS::AtLeastOnce => ReasonCode::GrantedQos1,
         QoS::ExactlyOnce => ReasonCode::GrantedQos2,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_filter_that_has_waited_long_for_its_turn_is_read_as_of_a_new_index() {
+        let mut point = ReadPoint::default();
+        assert_eq!([point.index(|| ready(1)).await, point.index(|| ready(2)).await], [1, 1]);
+        point.is_behind_hints = true;
+        tokio::time::advance(READ_POINT_AGE).await;
+        assert_eq!((point.index(|| ready(3)).await, point.is_behind_hints), (3, false));
     }
 }

@@ -21,6 +21,7 @@ use crate::channel::tell;
 use crate::frame;
 use crate::memory_use::MemoryUse;
 use crate::pressure::{MemoryPressure, TRANSIENT_DIVISOR};
+use crate::tasks::drop_in_background;
 
 /// Bytes of filters from which a frame is full. The follower reopens a stream on which no whole frame arrives for some seconds.
 const MAX_FRAME_BYTES: Knob = Knob::new(256 << 10, 8);
@@ -121,7 +122,9 @@ impl Filters {
 
     /// Starts an epoch of this node: subscriptions, changes and followers of the former one are dropped.
     pub(crate) fn reset(&self, epoch: NodeEpoch) {
-        *self.state.lock() = State { epoch: Some(epoch), ..State::default() };
+        let new = State { epoch: Some(epoch), ..State::default() };
+        let State { tree, counts, ended, .. } = std::mem::replace(&mut *self.state.lock(), new);
+        drop_in_background((tree, counts, ended));
     }
 
     /// Sends all filters to a follower and, from then on, each change. `received` is the number of the last message

@@ -62,8 +62,9 @@ pub(crate) struct Incoming {
     received: Mutex<Received>,
     /// Streams by sender. Each has its own lock, so that QoS 0 messages of different senders are delivered in parallel.
     streams: Mutex<HashMap<NodeId, Arc<Mutex<Streams>>>>,
-    /// Per node, the change of the filters up to which it knows them.
-    known: watch::Sender<HashMap<NodeId, u64>>,
+    /// Per node, the change of the filters up to which it knows them. Each has its own channel, so the answers of one node wake no
+    /// SUBSCRIBE that waits for another one.
+    known: Mutex<HashMap<NodeId, watch::Sender<Option<u64>>>>,
     /// Log index of meta up to which the hints for this node are delivered.
     hints_delivered: watch::Sender<u64>,
     /// The present epoch, and a token that the next one cancels, which ends its streams.
@@ -88,7 +89,7 @@ impl Incoming {
             on_dropped: Box::new(on_dropped),
             received: Mutex::default(),
             streams: Mutex::default(),
-            known: watch::channel(HashMap::new()).0,
+            known: Mutex::default(),
             hints_delivered: watch::Sender::default(),
             epoch: Mutex::default(),
         })
@@ -101,7 +102,10 @@ impl Incoming {
         std::mem::replace(&mut *present, (Some(epoch), CancellationToken::new())).1.cancel();
         self.received.lock().clear();
         self.filters.reset(epoch);
-        self.known.send_modify(HashMap::clear);
+        self.known.lock().retain(|_, known| {
+            known.send_replace(None);
+            known.receiver_count() > 0
+        });
     }
 
     /// Returns the epoch of the last [`reset`](Self::reset), and a token that the next one cancels.
@@ -155,9 +159,11 @@ impl Incoming {
 
     /// Waits until all these nodes know the filters up to the change.
     pub(crate) async fn known_by(&self, nodes: &[NodeId], change: u64) {
-        let knows = |known: &HashMap<NodeId, u64>| nodes.iter().all(|node| known.get(node) >= Some(&change));
-        // Cannot fail: `self` owns the sender.
-        drop(self.known.subscribe().wait_for(|known| knows(known)).await);
+        for node in nodes {
+            let mut known = self.known.lock().entry(*node).or_default().subscribe();
+            // Cannot fail: a sender is kept while it has receivers.
+            drop(known.wait_for(|known| *known >= Some(change)).await);
+        }
     }
 
     /// Serves one stream until it breaks or the epoch is over.
@@ -234,14 +240,12 @@ impl Incoming {
         Ok(())
     }
 
-    fn note_known(&self, node: NodeId, change: u64, over: &CancellationToken) {
-        self.known.send_modify(|known| {
-            if !over.is_cancelled() {
-                // A late frame of an earlier stream must not lower it.
-                let known = known.entry(node).or_default();
-                *known = change.max(*known);
-            }
-        });
+    pub(super) fn note_known(&self, node: NodeId, change: u64, over: &CancellationToken) {
+        let mut known = self.known.lock();
+        if !over.is_cancelled() {
+            // A late frame of an earlier stream must not lower it.
+            known.entry(node).or_default().send_modify(|known| *known = Some(change).max(*known));
+        }
     }
 
     /// Delivers the message if its number is the next one and returns the number of matching sessions, 1 for a

@@ -16,6 +16,8 @@ mod peers;
 mod queue;
 mod session;
 #[cfg(test)]
+mod storm_tests;
+#[cfg(test)]
 mod tests;
 mod wire;
 

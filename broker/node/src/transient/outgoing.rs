@@ -24,6 +24,7 @@ use super::filters::above_qos0;
 use super::wire::{FromTransient, Numbered, ToTransient};
 use crate::channel::{reply, tell};
 use crate::frame;
+use crate::tasks::drop_in_background;
 use crate::turn::Turn;
 use crate::window::{self, Dropped};
 
@@ -113,7 +114,7 @@ struct State {
 
 /// Filters of the other node, each with its highest QoS.
 #[derive(Default)]
-pub(super) struct View {
+struct View {
     tree: Tree<(), QoS>,
     /// Number of those above QoS 0.
     above_qos0: usize,
@@ -271,17 +272,15 @@ impl Outgoing {
     }
 
     /// Drops the filters and resolves the kept messages if the other node's sessions are gone: the node was removed, or the
-    /// epoch that it has named is over. Returns the filters, which the caller drops outside the locks that publishes wait for.
-    pub(super) fn forget_if_gone(&self, member: &Member) -> Option<View> {
+    /// epoch that it has named is over.
+    pub(super) fn forget_if_gone(&self, member: &Member) {
         // One lock for the check and the change, or the first frame of the node's next epoch could come in between.
         let mut state = self.state.lock();
-        let is_gone = member.removed || state.epochs.theirs.is_some_and(|theirs| member.ended >= Some(theirs));
-        is_gone.then(|| {
-            let former = std::mem::take(&mut *self.filters.write());
+        if member.removed || state.epochs.theirs.is_some_and(|theirs| member.ended >= Some(theirs)) {
+            *self.filters.write() = View::default();
             state.begin(Epochs::default());
             state.link = None;
-            former
-        })
+        }
     }
 
     /// Keeps a stream open; cancelled when this node's epoch ends.
@@ -345,10 +344,9 @@ impl Outgoing {
     }
 
     /// Handles [`FromTransient::State`]: takes over the filters and resends messages without a receipt, in order.
-    fn on_state(&self, epochs: Epochs, mut view: View, received: u64, to: &mpsc::UnboundedSender<Frame>) {
+    fn on_state(&self, epochs: Epochs, view: View, received: u64, to: &mpsc::UnboundedSender<Frame>) {
         let mut state = self.state.lock();
-        // The former filters are dropped last, outside the locks.
-        std::mem::swap(&mut *self.filters.write(), &mut view);
+        *self.filters.write() = view;
         if state.epochs != epochs {
             state.begin(epochs);
         }
@@ -440,5 +438,13 @@ impl View {
             None => self.tree.remove(&filter, &()),
         };
         self.above_qos0 = self.above_qos0 + above_qos0(qos) - above_qos0(former);
+    }
+}
+
+impl Drop for View {
+    fn drop(&mut self) {
+        if !self.tree.is_empty() {
+            drop_in_background(std::mem::take(&mut self.tree));
+        }
     }
 }

@@ -68,8 +68,6 @@ impl Peers {
 
     /// Starts streams to new members, ends those to removed ones, and drops what is kept for epochs that are over.
     fn follow_members(&self, over: &CancellationToken, start: impl Fn(NodeId) -> (Arc<Outgoing>, CancellationToken)) {
-        // Declared before the locks, and so dropped after them.
-        let mut forgotten = Vec::new();
         let state = self.meta.state.read();
         let mut peers = self.others.write();
         // Under the lock, or a stream of this epoch could be left to the next one.
@@ -80,12 +78,12 @@ impl Peers {
             if member.removed {
                 if let Some((peer, stop)) = peers.remove(&node) {
                     stop.cancel();
-                    forgotten.extend(peer.forget_if_gone(member));
+                    peer.forget_if_gone(member);
                 }
                 continue;
             }
             let (peer, _) = peers.entry(node).or_insert_with(|| start(node));
-            forgotten.extend(peer.forget_if_gone(member));
+            peer.forget_if_gone(member);
         }
     }
 

@@ -43,8 +43,8 @@ impl PeerDialer for Dialer {
 }
 
 /// The peers of a node, and the other end of its only stream.
-struct Pair {
-    peers: Arc<Peers>,
+pub(super) struct Pair {
+    pub(super) peers: Arc<Peers>,
     over: CancellationToken,
     answers: mpsc::UnboundedSender<Frame>,
     requests: mpsc::UnboundedReceiver<Frame>,
@@ -52,7 +52,7 @@ struct Pair {
 
 impl Pair {
     /// Returns a pair in which the other node has sent the filter [`TOPIC`] for an epoch. Its epoch 1 is over, and 2 is open.
-    async fn new(named_epoch: u64) -> Self {
+    pub(super) async fn new(named_epoch: u64) -> Self {
         let (own, other, meta) = (NodeId::new(1), NodeId::new(2), MetaReplica::new());
         let members = [(own, Ordinal::new(0)), (other, Ordinal::new(1))].into();
         let up = |incarnation| Command::NodeUp { node: other, incarnation, former: None };
@@ -72,7 +72,7 @@ impl Pair {
     }
 
     /// Sends a frame of the other node, and returns when all tasks wait again.
-    async fn answer(&self, answer: &FromTransient) {
+    pub(super) async fn answer(&self, answer: &FromTransient) {
         self.answers.send(frame::encode(answer)).unwrap();
         // The clock is paused, so it advances only when no task can run.
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_codec::QoS;
+use covey_codec::{QoS, ReasonCode};
 use covey_mqtt::session::{ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
+use covey_types::GroupId;
 use futures::future::join_all;
 
 use crate::client::Client;
-use crate::test_cluster::{TestCluster, delivery, filter, message, receive, request, until};
+use crate::one_shard::{
+    self, SHARD, during, keep_clients, publish, single_node_with, subscribe, take, term_of, undisturbed,
+};
+use crate::test_cluster::{TestCluster, delivery, filter, message, receive, request, until, within};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
 
@@ -256,4 +260,109 @@ async fn a_repeated_qos_2_publish_does_not_replace_a_newer_retained_message() {
     let mut subscriber = cluster.admitted(0, "subscriber").await;
     subscriber.session.subscribe(vec![filter("state")]).await;
     assert_eq!(receive(&mut subscriber).await.0, "newer");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_share_does_not_end_the_retained_messages_of_a_plain_subscription_to_its_filter() {
+    let cluster = single_node_with(|config| {
+        config.mqtt.max_buffered_bytes = 1 << 20;
+        config.sessions.max_queued_messages = 10;
+    })
+    .await;
+    let mut client = cluster.admitted(0, "client").await;
+    let retained = |number: usize| Message { retain: true, ..message(&format!("state/{number:02}"), "on") };
+    join_all((0..50).map(|number| publish(&client.session, retained(number)))).await;
+    // Its queue is full after five messages, so the reading lasts until the client takes them.
+    subscribe(&client.session, filter("state/#")).await;
+    let shares = (0..900).map(|number| filter(&format!("$share/{number}/state/#"))).collect();
+    let codes = within("SUBACK", client.session.subscribe(shares)).await;
+    assert!(codes.contains(&ReasonCode::QuotaExceeded) && codes.contains(&ReasonCode::GrantedQos1));
+    for _ in 0..50 {
+        take(&mut client).await;
+    }
+}
+
+/// Node 2 leads the shard and commits with node 1. It does not reach the leader of meta on node 0, so its route stays at QoS 0.
+async fn raise_qos_behind_a_subscribe(cluster: &mut TestCluster) -> Option<()> {
+    let terms = [term_of(cluster, GroupId::META, 0).await, term_of(cluster, GroupId::RETAINED, 1).await];
+    let at_qos_0 = Subscription { qos: QoS::AtMostOnce, retain_handling: 2, ..filter("state/#") };
+    let (writer, mut other) = (cluster.admitted(0, "writer").await, cluster.admitted(2, "other").await);
+    let mut client = cluster.admitted(2, "client").await;
+    publish(&writer.session, Message { retain: true, ..message("clock", "tick") }).await;
+    within("SUBACK", other.session.subscribe(vec![at_qos_0, filter("clock")])).await;
+    take(&mut other).await;
+
+    cluster.links().cut(2, 0);
+    cluster.links().delay(2, 1, Duration::from_millis(200));
+    let last = || cluster.node(2).group_status(SHARD).last;
+    let first =
+        tokio::spawn(client.session.subscribe(vec![Subscription { qos: QoS::AtMostOnce, ..filter("state/#") }]));
+    // The second SUBSCRIBE is queued before the first one is applied, and has an entry of its own.
+    tokio::time::sleep(Duration::from_millis(150)).await;
+    let is_set_up = last() > cluster.node(2).group_status(SHARD).applied && !first.is_finished();
+    let second = tokio::spawn(client.session.subscribe(vec![filter("state/#")]));
+    tokio::time::timeout(Duration::from_secs(2), first).await.ok().filter(|_| is_set_up)?.unwrap();
+    cluster.links().delay(2, 1, Duration::ZERO);
+    let writing = async {
+        // A reading that has begun for the client ends before these three do.
+        for _ in 0..3 {
+            subscribe(&other.session, filter("clock")).await;
+            take(&mut other).await;
+        }
+        publish(&writer.session, Message { retain: true, ..message("state/late", "late") }).await;
+    };
+    during(cluster, &terms, Box::pin(writing)).await.filter(|()| !second.is_finished())?;
+
+    cluster.links().heal();
+    assert_eq!(within("SUBACK", second).await.unwrap(), [ReasonCode::GrantedQos1]);
+    let copy = delivery(&mut client).await;
+    assert_eq!((copy.message.topic.as_str(), copy.message.retain), ("state/late", true));
+    Some(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_subscribe_that_raises_the_qos_gets_the_retained_messages_that_were_stored_before_its_suback() {
+    undisturbed(keep_clients, raise_qos_behind_a_subscribe).await;
+}
+
+/// A ReadIndex round takes at least 100 ms here, so one for each filter would take 40 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_filters_of_a_transient_subscribe_share_one_read_index_and_a_later_subscribe_has_its_own() {
+    let cluster = one_shard::cluster(keep_clients).await;
+    let (writer, mut client) = (cluster.admitted(0, "writer").await, cluster.admit(1, request("client", 0)).await);
+    let retained = |topic| Message { retain: true, ..message(topic, topic) };
+    for topic in ["0", "399"] {
+        publish(&writer.session, retained(topic)).await;
+    }
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        cluster.links().delay(one, other, Duration::from_millis(50));
+    }
+    let began = tokio::time::Instant::now();
+    within("SUBACK", client.session.subscribe((0..400).map(|number| filter(&number.to_string())).collect())).await;
+    assert_eq!([take(&mut client).await, take(&mut client).await], ["0", "399"]);
+    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+
+    // The client takes nothing, so the first request lasts while the second one is queued.
+    let mut slow = cluster.admit(1, ConnectRequest { receive_maximum: 1, ..request("slow", 0) }).await;
+    subscribe(&slow.session, filter("+")).await;
+    let (_, first) = receive(&mut slow).await;
+    publish(&writer.session, retained("later/on")).await;
+    subscribe(&slow.session, filter("later/on")).await;
+    slow.session.acknowledge(first);
+    assert_eq!([take(&mut slow).await, take(&mut slow).await], ["399", "later/on"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_durable_subscribe_without_retained_messages_takes_one_entry_of_its_shard() {
+    let cluster = one_shard::single_node().await;
+    let client = cluster.admitted(0, "client").await;
+    let entries = || cluster.node(0).group_status(SHARD).last;
+    let (before, began) = (entries(), tokio::time::Instant::now());
+    for number in 0..50 {
+        subscribe(&client.session, filter(&number.to_string())).await;
+        // The reading of the filter ends meanwhile.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    // The leader commits what it has deferred once a second.
+    assert!(entries() - before <= 50 + 3 + began.elapsed().as_secs(), "{}", entries() - before);
 }

@@ -129,7 +129,7 @@ fn a_subscribe_or_a_claim_writes_no_other_subscriptions() {
         let (_, bytes) = shard.cost(vec![operation]);
         assert!(bytes < 200, "{bytes}");
     }
-    assert_eq!(ShardState::restore(shard.rows).unwrap().routes().count(), 400);
+    assert_eq!(ShardState::restore(shard.rows).unwrap().routes_from("").count(), 400);
 }
 
 /// Subscribes to 256 filters that all match the topics below `a/a/a/a/a/a/a/a`.
@@ -302,7 +302,7 @@ fn many_subscriptions_are_removed_by_many_entries_and_match_nothing_meanwhile() 
 
     assert!(sweep(&mut shard, Operation::Sweep, b'u') < 1100);
     assert!(!shard.state.needs_sweep() && shard.state.tree.is_empty());
-    assert_eq!((shard.state.subscription_bytes(), shard.state.routes().count()), (0, 0));
+    assert_eq!((shard.state.subscription_bytes(), shard.state.routes_from("").count()), (0, 0));
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn the_sweep_leaves_the_same_filters_of_the_next_session_alone() {
     shard.apply(subscribe_numbers(owner, 999..1000));
     assert!(shard.state.needs_sweep());
     (0..3).for_each(|_| drop(shard.apply(Operation::Sweep)));
-    assert_eq!((shard.rows_of(b'u'), shard.state.routes().count()), (1, 1));
+    assert_eq!((shard.rows_of(b'u'), shard.state.routes_from("").count()), (1, 1));
     assert_eq!(shard.publish("999"), Outcome::Enqueued { matched: 1, accepted: 1 });
 }
 

@@ -426,7 +426,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
 fn view(state: &ShardState) -> String {
     let sessions: Vec<_> = state.sessions().collect();
     let shares: Vec<_> = state.shares().collect();
-    let routes: Vec<_> = state.routes().collect();
+    let routes: Vec<_> = state.routes_from("").collect();
     let wills: Vec<_> = state.wills().collect();
     let bytes =
         (state.subscription_bytes(), state.index_bytes(), state.will_bytes(), state.queue_limits(), state.note_bytes);

@@ -46,15 +46,10 @@ pub(super) enum Waiter {
     Acknowledged { link: LinkId, id: u64, _charge: Option<Arc<Charge>> },
     /// A `ToShard::Publish`, or its repetition as `ToShard::Enqueue`.
     Enqueue { link: LinkId, number: u64 },
-    /// A SUBSCRIBE or UNSUBSCRIBE, whose outcome is sent when the routes of `filters` are confirmed. `joined` is the share of a `Join`.
-    Subscribe {
-        link: LinkId,
-        id: u64,
-        client: Box<str>,
-        owner: OwnerEpoch,
-        filters: Vec<Box<str>>,
-        joined: Option<Box<str>>,
-    },
+    /// A SUBSCRIBE or UNSUBSCRIBE, whose outcome is sent when the routes of `filters` are confirmed.
+    Subscribe { link: LinkId, id: u64, client: Box<str>, owner: OwnerEpoch, filters: Vec<Box<str>> },
+    /// A `Join`, whose outcome is sent when the route of the share's filter is confirmed.
+    Join { link: LinkId, id: u64, client: Box<str>, owner: OwnerEpoch, share: Box<str> },
     /// A claim with a will, whose outcome is sent when the earlier wills of that topic are routed.
     Claim { link: LinkId, id: u64, client: Box<str>, will_topic: Box<str>, room: WillBytes },
     /// A claim for which there is no room.
@@ -73,6 +68,7 @@ impl Waiter {
             | Self::Acknowledged { link, .. }
             | Self::Enqueue { link, .. }
             | Self::Subscribe { link, .. }
+            | Self::Join { link, .. }
             | Self::Claim { link, .. }
             | Self::Refused { link, .. } => Some(*link),
             Self::None | Self::Retained(..) | Self::DueSessions => None,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use covey_codec::topic::split_shared;
 use covey_core::shard::{Effect, Outcome, Subscribed};
 use covey_types::OwnerEpoch;
 use tracing::info;
@@ -27,20 +28,20 @@ impl Leader {
                     send(term, link, FromShard::Answer { id, outcome });
                 }
                 Waiter::Enqueue { link, number } => send(term, link, FromShard::Enqueued { number, outcome }),
-                Waiter::Subscribe { link, id, client, owner, filters, joined } => {
-                    let awaited = if let Some(share) = joined {
-                        // A later connection of the client may have overtaken the `Join`.
-                        term.shares.on_join(&share, &client, &self.replica.state.lock());
-                        // A share has no retained messages, and its refusal must not end the reading of a plain subscription.
-                        Vec::new()
-                    } else {
-                        if matches!(outcome, Outcome::Subscribed(_) | Outcome::Unsubscribed(_)) {
-                            term.readings.changes.on_applied(owner);
-                        }
-                        awaited(term, &client, owner, &filters, &outcome)
-                    };
-                    let retained = (client, awaited);
-                    term.routes.wait(Waiting { owner, filters, answer: Some((link, id, outcome)), retained });
+                Waiter::Subscribe { link, id, client, owner, filters } => {
+                    if matches!(outcome, Outcome::Subscribed(_) | Outcome::Unsubscribed(_)) {
+                        term.readings.changes.on_applied(owner);
+                    }
+                    let awaited = awaited(term, &client, owner, &filters, &outcome);
+                    let (answer, retained) = (Some((link, id, outcome)), (client, awaited));
+                    term.routes.wait(Waiting { owner, filters, answer, retained });
+                }
+                Waiter::Join { link, id, client, owner, share } => {
+                    // A later connection of the client may have overtaken the `Join`.
+                    term.shares.on_join(&share, &client, &self.replica.state.lock());
+                    let filters = split_shared(&share).map(|(_, filter)| filter.into()).into_iter().collect();
+                    let (answer, retained) = (Some((link, id, outcome)), (client, Vec::new()));
+                    term.routes.wait(Waiting { owner, filters, answer, retained });
                 }
                 Waiter::Claim { link, id, client, will_topic, room } => {
                     term.limits.wills.settle(room);
@@ -82,10 +83,7 @@ impl Leader {
             return false;
         }
         let fenced = matches!(step, Step::Fenced);
-        {
-            let state = self.replica.state.lock();
-            term.routes.on_step(step, &state, &self.meta);
-        }
+        term.routes.on_step(step, &self.replica.state.lock());
         if fenced {
             term.shares.await_reports();
             let early: Vec<_> =
@@ -118,6 +116,7 @@ impl Leader {
                     Effect::Route(filter) => term.routes.touch(filter, &state),
                     Effect::Lost { id, client, owner, holder } => {
                         term.deliveries.close(id, &client, owner);
+                        term.routes.close(owner);
                         term.readings.close(&client, owner);
                         term.held.close(id, owner);
                         let links =

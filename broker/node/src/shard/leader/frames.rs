@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use covey_codec::topic::{is_shared, split_shared};
+use covey_codec::topic::is_shared;
 use covey_core::shard::{Claim, End, Enqueue, Operation, Publication, Qos0Receivers, Session, WantRetained};
 use covey_types::{NodeEpoch, NodeId};
 
@@ -72,9 +72,7 @@ impl Leader {
     /// Begins the readings of retained messages again, or ends them, before a SUBSCRIBE or an UNSUBSCRIBE is in the log.
     fn update_readings(&self, term: &mut Term, id: u64, operation: &Operation) {
         // A change of a connection that has lost its session is never applied, so it must not be noted.
-        let is_held = |client: &str, owner| {
-            self.replica.state.lock().session_of(client).is_some_and(|(_, session)| session.is_held_by(owner))
-        };
+        let is_held = |client: &str, owner| self.replica.state.lock().session_held_by(client, owner).is_some();
         match operation {
             Operation::Subscribe { client, owner, subscriptions } => {
                 let always = subscriptions.iter().filter(|wanted| wanted.retained == WantRetained::Always);
@@ -212,19 +210,13 @@ fn on_call(term: &mut Term, link: LinkId, id: u64, operation: Operation) {
             client: client.clone(),
             owner: *owner,
             filters: subscriptions.iter().map(|wanted| wanted.filter.clone()).collect(),
-            joined: None,
         },
         Operation::Unsubscribe { client, owner, .. } | Operation::Leave { client, owner, .. } => {
-            Waiter::Subscribe { link, id, client: client.clone(), owner: *owner, filters: Vec::new(), joined: None }
+            Waiter::Subscribe { link, id, client: client.clone(), owner: *owner, filters: Vec::new() }
         }
-        Operation::Join(join) | Operation::JoinAs(join, _) => Waiter::Subscribe {
-            link,
-            id,
-            client: join.client.clone(),
-            owner: join.owner,
-            filters: split_shared(&join.share).map(|(_, filter)| filter.into()).into_iter().collect(),
-            joined: Some(join.share.clone()),
-        },
+        Operation::Join(join) | Operation::JoinAs(join, _) => {
+            Waiter::Join { link, id, client: join.client.clone(), owner: join.owner, share: join.share.clone() }
+        }
         Operation::AcknowledgeShared { share, client, sequences } => {
             term.shares.acknowledge(*share, client, sequences);
             let charge = |state: &LinkState| Arc::new(state.share_window.charge(window::member_size("", client)));

@@ -126,7 +126,7 @@ impl Leader {
         let has_postponed = term.deliveries.has_postponed()
             || term.shares.has_postponed()
             || !term.held.is_empty()
-            || term.routes.may_be_ready();
+            || term.routes.has_postponed();
         if term.resume_at.is_none() && has_postponed {
             term.resume_at = Some(Instant::now() + RESUME_DELAY);
         }

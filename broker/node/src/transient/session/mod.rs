@@ -52,6 +52,8 @@ pub(crate) struct TransientSession {
     requests: BTreeMap<u64, Request>,
     /// True while a task sends retained messages.
     is_sending: bool,
+    /// True if requests were queued since the last [`take_has_new_requests`](Self::take_has_new_requests).
+    has_new_requests: bool,
     /// Counts the live copies and the queued requests, which the limit of subscriptions does not.
     records: Records,
 }
@@ -111,6 +113,7 @@ impl TransientSession {
             newest_retained: 0,
             requests: BTreeMap::new(),
             is_sending: false,
+            has_new_requests: false,
             records,
         }
     }
@@ -183,6 +186,7 @@ impl TransientSession {
 
     /// Queues requests whose subscription all nodes know. Returns whether a task that sends the messages must be started.
     pub(crate) fn queue_requests(&mut self, requests: Vec<Request>) -> bool {
+        self.has_new_requests |= !requests.is_empty();
         for request in requests {
             // The subscription may have been removed meanwhile.
             let awaiting = self.awaiting.get_mut(&request.wanted.filter);
@@ -212,6 +216,11 @@ impl TransientSession {
             awaiting.places.remove(&place);
         }
         Some(request)
+    }
+
+    /// Returns whether requests were queued since the last call.
+    pub(crate) fn take_has_new_requests(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_requests)
     }
 
     /// Returns whether the request still awaits retained messages: its subscription and the connection exist.

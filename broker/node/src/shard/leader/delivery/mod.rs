@@ -154,12 +154,9 @@ impl Deliveries {
     /// Starts deliveries to a holder. The returned frames are its first deliveries, or `Lost` if it no longer holds
     /// the session.
     pub(super) fn open(&mut self, link: LinkId, pool: &Pool, held: HeldSession, state: &ShardState) -> Vec<Output> {
-        let Some((id, session)) = state.session_of(&held.client) else {
+        let Some((id, session)) = state.session_held_by(&held.client, held.owner) else {
             return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
         };
-        if !session.is_held_by(held.owner) {
-            return vec![(link, FromShard::Lost { client: held.client, owner: held.owner })];
-        }
         let known = self.sessions.get(&id).is_some_and(|known| known.link == link && known.owner == held.owner);
         // The messages of a transient session do not pass through its shard.
         if !known && session.profile.durable {

@@ -11,7 +11,8 @@
 //! So no slice of an earlier reading comes after them. Retained messages fill at most half of an inbox, so that neither they nor live
 //! messages are missed because of them, unless the client takes so long that [`MAX_LIVE_COPIES`] come together.
 //!
-//! A session has at most [`MAX_BEGUN`] readings; its other filters wait for those. The slices of all sessions share one window.
+//! A session has at most [`MAX_BEGUN`] readings, and one while the leader has [`MANY_READS`]; its other filters wait for those.
+//! The slices of all sessions share one window.
 //! While the memory of all queues or the quota of its user is short, a session gets no more than its client takes: [`allowance`].
 
 mod allowance;
@@ -32,6 +33,7 @@ use self::changes::Changes;
 use super::batch::Waiter;
 use super::{Leader, Term};
 use crate::publish::{Pace, Reading};
+use crate::turn::Turn;
 
 /// SUBSCRIBEs that may wait for the messages of one filter. Further ones get no copies of their own.
 const MAX_PASSES: u16 = 1000;
@@ -42,6 +44,9 @@ const MAX_WOKEN: usize = 16;
 const MAX_LIVE_COPIES: usize = 1000;
 /// Most readings of a session. Each takes about a kilobyte and two copies of its filter, which is much more than its subscription is charged.
 const MAX_BEGUN: Knob = Knob::new(128, 1);
+/// Slices that are being read for all sessions, from which on a session begins a reading only if it has none. In a storm of SUBSCRIBEs the
+/// readings then take no more memory than their sessions are charged, and no session waits for another one.
+const MANY_READS: Knob = Knob::new(2048, 2);
 /// Bytes that a proposed message takes besides those that it is charged in an inbox. The index of the queues takes as many for it.
 const MESSAGE_BYTES: usize = 128;
 
@@ -179,9 +184,9 @@ impl Reader {
         }
     }
 
-    /// Begins the next queued reading if there is room for it. Returns its filter, its token, and whether a SUBSCRIBE has asked for it.
-    fn begin(&mut self) -> Option<(Arc<str>, CancellationToken, bool)> {
-        if Arc::strong_count(&self.begun) > MAX_BEGUN.get() {
+    /// Begins the next queued reading unless `most` have begun. Returns its filter, its token, and whether a SUBSCRIBE has asked for it.
+    fn begin(&mut self, most: usize) -> Option<(Arc<str>, CancellationToken, bool)> {
+        if Arc::strong_count(&self.begun) > most {
             return None;
         }
         let (_, filter) = self.queued.pop_first()?;
@@ -218,14 +223,20 @@ impl Readings {
         (MESSAGE_BYTES * self.proposed) as u64
     }
 
-    /// Returns a slice that was read; `None` if none is being read.
-    pub(super) async fn next(&mut self) -> Option<Slice> {
-        while let Some(slice) = self.reads.next().await {
-            if slice.is_some() {
-                return slice;
+    /// Returns a slice that was read; `None` if none is being read. The searches count in the leader's `turn`.
+    pub(super) async fn next(&mut self, turn: &mut Turn) -> Option<Slice> {
+        while !self.reads.is_empty() {
+            if let Some(slice) = turn.poll_all(self.reads.next()).await? {
+                return Some(slice);
             }
         }
         None
+    }
+
+    /// Begins the next queued reading of a session, as far as [`MAX_BEGUN`] and [`MANY_READS`] allow.
+    fn begin(&mut self, session: &Session) -> Option<(Arc<str>, CancellationToken, bool)> {
+        let most = if self.reads.len() < MANY_READS.get() { MAX_BEGUN.get() } else { 1 };
+        self.readers.get_mut(&session.profile.client).filter(|reader| session.is_held_by(reader.owner))?.begin(most)
     }
 
     /// Waits for the next slice until the reading ends. A client that subscribes again and again would otherwise leave
@@ -320,9 +331,7 @@ impl Leader {
         if filters.is_empty() {
             return;
         }
-        let Some((_, session)) = state.session_of(client).filter(|(_, session)| session.is_held_by(owner)) else {
-            return;
-        };
+        let Some((_, session)) = state.session_held_by(client, owner) else { return };
         for filter in filters.into_iter().filter(|filter| session.profile.subscriptions.contains_key(filter)) {
             if !term.readings.changes.is_pending(owner, &filter) {
                 let Some(reader) = term.readings.reader(client, owner) else { return };
@@ -332,13 +341,10 @@ impl Leader {
         self.begin_queued(term, session);
     }
 
-    /// Begins queued readings of a session, as far as [`MAX_BEGUN`] allows.
+    /// Begins the queued readings of a session that have room.
     fn begin_queued(&self, term: &mut Term, session: &Session) {
         let (profile, mut shared) = (&session.profile, None);
-        while let Some(reader) = term.readings.readers.get_mut(&profile.client)
-            && session.is_held_by(reader.owner)
-            && let Some((filter, ended, is_asked)) = reader.begin()
-        {
+        while let Some((filter, ended, is_asked)) = term.readings.begin(session) {
             let (Some(options), Ok(parsed)) = (profile.subscriptions.get(&*filter), filter.parse()) else {
                 term.readings.end(&profile.client, profile.owner, [&filter]);
                 continue;
@@ -363,14 +369,11 @@ impl Leader {
     /// Commits as much of a slice as fits into the inbox of the session. The rest is read again.
     pub(super) fn on_slice_read(&self, term: &mut Term, (mut rest, mut messages, next): Slice) {
         let state = self.replica.state.lock();
-        let is_wanted = |session: &Session| session.is_held_by(rest.owner) && !rest.ended.is_cancelled();
-        let Some((id, session)) = state.session_of(&rest.client).filter(|(_, session)| is_wanted(session)) else {
-            return;
-        };
+        let held = state.session_held_by(&rest.client, rest.owner);
+        let Some((id, session)) = held.filter(|_| !rest.ended.is_cancelled()) else { return };
         let Some(allowance) = self.allowance(term, &state, id) else { return };
         let Some(reader) = term.readings.readers.get_mut(&*rest.client) else { return };
         let size = reader.fitting(session, &messages, allowance);
-        drop(state);
         let mut last = false;
         if size.messages < messages.len() {
             let next_bytes = messages.drain(size.messages..).next().map_or(0, |next| next.queued_bytes());
@@ -393,7 +396,15 @@ impl Leader {
         let operation = Operation::DeliverRetained { client, owner, filter, messages, last };
         let bytes = usize::try_from(size.bytes).unwrap_or_default() + MESSAGE_BYTES * size.messages;
         let charge = term.readings.pace.window.charge(bytes + rest.client.len() + rest.filter.len());
-        term.batch.push(operation, Waiter::Retained(Box::new(rest), size, Arc::new(charge)));
+        let waiter = Waiter::Retained(Box::new(rest), size, Arc::new(charge));
+        if last && size.messages == 0 {
+            // Most filters have no retained messages. If this entry is lost, the next leader looks for them again. It may then
+            // send a retained copy of a message that the session has got live.
+            term.batch.defer(operation, waiter);
+            self.begin_queued(term, session);
+        } else {
+            term.batch.push(operation, waiter);
+        }
     }
 
     /// Reads the next slice after one was committed.

@@ -1,9 +1,13 @@
 //! Interleavings of a leader's changes with meta, step by step.
 
-use std::collections::VecDeque;
+use std::cell::Cell;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use covey_core::meta::Answer;
-use covey_core::shard::{Claim, End, Entry, Limits, Operation, Options, Publication, Subscription, WantRetained, Will};
+use covey_core::shard::{
+    Claim, Entry, Limits, Operation, Options, Outcome, Publication, Subscription, WantRetained, Will,
+};
 use covey_types::{ConnectionId, NodeEpoch, NodeId};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -13,6 +17,11 @@ use super::*;
 use crate::publish::Reading;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+
+thread_local! {
+    /// Number of the filters whose confirmation this thread has examined.
+    pub(super) static EXAMINED: Cell<usize> = const { Cell::new(0) };
+}
 
 /// Meta, with entries and confirmations under the control of the test.
 struct World {
@@ -125,18 +134,18 @@ impl Shard {
             clean_start: false,
             expiry: 600,
             will: None,
-            limits: Limits { messages: 10, bytes: 1000, subscriptions: 10 },
+            limits: Limits { messages: 10, bytes: 1000, subscriptions: 100_000 },
         };
         let outcome = apply(&mut state, Operation::Claim(claim));
         let Outcome::Claimed(claimed) = outcome else { panic!("{outcome:?}") };
-        let routes = Routes::new(ShardId::new(0), 1, last, Arc::new(Fake(world.clone())));
+        let routes = Routes::new(ShardId::new(0), 1, last, world.meta.clone(), Arc::new(Fake(world.clone())));
         Self { state, owner: claimed.owner, routes, world: world.clone() }
     }
 
     /// Handles all completed steps.
     fn advance(&mut self) {
         while let Some(Some(step)) = self.routes.steps.next().now_or_never() {
-            self.routes.on_step(step, &self.state, &self.world.meta);
+            self.routes.on_step(step, &self.state);
         }
         self.routes.publish(&self.state);
     }
@@ -151,11 +160,15 @@ impl Shard {
         self.advance();
     }
 
-    fn subscribe(&mut self, filter: &str) {
+    fn apply_subscribe(&mut self, filters: impl Iterator<Item = Box<str>>) {
         let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
-        let wanted = Subscription { filter: filter.into(), options, retained: WantRetained::Never };
-        let operation = Operation::Subscribe { client: "c".into(), owner: self.owner, subscriptions: vec![wanted] };
-        apply(&mut self.state, operation);
+        let subscriptions =
+            filters.map(|filter| Subscription { filter, options, retained: WantRetained::Never }).collect();
+        apply(&mut self.state, Operation::Subscribe { client: "c".into(), owner: self.owner, subscriptions });
+    }
+
+    fn subscribe(&mut self, filter: &str) {
+        self.apply_subscribe([filter.into()].into_iter());
         self.touched(filter);
         self.wait(self.owner, vec![filter.into()]);
     }
@@ -193,10 +206,26 @@ fn a_resumed_session_waits_for_its_routes_only_while_its_connection_lasts() {
     let (owner, filters) = (shard.owner, vec![Box::from("a")]);
     shard.routes.wait(Waiting { owner, filters: filters.clone(), answer: None, retained: ("c".into(), filters) });
     assert_eq!(shard.ready(), 0);
-    apply(&mut shard.state, Operation::End(End { client: "c".into(), owner, expiry: None, drop_will: true }));
-    // The next connection does this.
-    shard.wait(owner.next(), vec!["a".into()]);
-    assert_eq!((shard.ready(), shard.routes.waiting.len()), (1, 2));
+    shard.routes.close(owner);
+    shard.commit();
+    (0..2).for_each(|_| shard.confirm());
+    assert_eq!(shard.ready(), 1, "only the SUBSCRIBE is left");
+}
+
+#[test]
+fn a_subscribe_examines_none_of_those_that_keep_waiting() {
+    let mut shard = Shard::led(&World::new(), 0);
+    shard.commit();
+    shard.subscribe("a");
+    for owner in std::iter::successors(Some(shard.owner), |owner| Some(owner.next())).take(5000) {
+        shard.wait(owner, vec!["a".into()]);
+    }
+    while shard.routes.has_postponed() {
+        assert_eq!(shard.ready(), 0);
+    }
+    EXAMINED.set(0);
+    shard.subscribe("a");
+    assert_eq!((shard.ready(), EXAMINED.get()), (0, 1));
 }
 
 #[test]
@@ -338,30 +367,74 @@ fn many_changes_are_published_in_entries_of_bounded_size() {
     assert!(!filters.iter().any(|filter| world.has_route(filter)));
 }
 
-#[test]
-fn removed_routes_leave_no_memory_behind() {
-    let mut shard = Shard::led(&World::new(), 0);
+/// Returns a leader with its fence committed. Its predecessor has published the routes `inherited`, and its session has `subscribed`.
+fn successor(inherited: Range<usize>, subscribed: Range<usize>) -> Shard {
+    let world = World::new();
+    let changes = inherited.map(|number| (numbered(number), Some(QoS::AtLeastOnce))).collect();
+    let routes = Command::Routes { shard: ShardId::new(0), order: 1, changes };
+    assert_eq!(world.meta.state.write().apply(1, routes, &mut Rows::new()), Answer::Done);
+    let mut shard = Shard::led(&world, 0);
+    shard.apply_subscribe(subscribed.map(numbered));
+    EXAMINED.set(0);
     shard.commit();
-    let filters = || (0..2000).map(|number| Box::<str>::from(number.to_string()));
-    let routes: Changes = filters().map(|filter| (filter, Some(QoS::AtLeastOnce))).collect();
-    shard.routes.note_published(1, &routes);
-    shard.routes.on_step(Step::Confirmed { order: 1, changes: routes }, &shard.state, &shard.world.meta);
-    assert_eq!(shard.routes.confirmed.len(), 2000);
-    filters().for_each(|filter| shard.routes.touch(filter, &shard.state));
-    shard.advance();
+    shard
+}
+
+fn numbered(number: usize) -> Box<str> {
+    format!("{number:05}").into()
+}
+
+#[test]
+fn a_new_leader_compares_the_routes_of_its_predecessor_with_the_subscriptions_in_steps() {
+    let mut shard = successor(0..20_000, 1000..21_000);
+    while shard.routes.has_postponed() || !shard.world.proposed.lock().is_empty() {
+        assert!(EXAMINED.take() <= 6000);
+        if shard.world.proposed.lock().is_empty() { shard.advance() } else { shard.commit() }
+    }
+    let meta = shard.world.meta.state.read();
+    assert!(meta.routes_from(ShardId::new(0), "").eq(shard.state.routes_from("")));
+    assert_eq!(shard.state.routes_from("").count(), 20_000);
+}
+
+#[test]
+fn a_new_leader_keeps_no_copy_of_the_routes_of_its_predecessor_and_confirms_them_together() {
+    let mut shard = successor(0..3000, 0..3000);
+    shard.wait(shard.owner, vec![numbered(7), numbered(2999)]);
+    assert_eq!(shard.ready(), 0);
+    shard.confirm();
+    assert_eq!((shard.ready(), shard.routes.published.capacity()), (1, 0));
+}
+
+#[test]
+fn a_route_of_a_later_leader_confirms_no_subscribe_at_its_predecessor() {
+    let mut former = successor(0..0, 0..0);
+    former.confirm();
+    let later =
+        Command::Routes { shard: ShardId::new(0), order: 2 << 32, changes: vec![("a".into(), Some(QoS::AtLeastOnce))] };
+    assert_eq!(former.world.meta.state.write().apply(9, later, &mut Rows::new()), Answer::Done);
+    former.subscribe("a");
+    assert_eq!(former.ready(), 0);
+}
+
+#[test]
+fn changes_of_routes_leave_no_memory_behind() {
+    let mut shard = successor(0..2000, 2000..4000);
     while !shard.world.proposed.lock().is_empty() {
         shard.commit();
     }
-    assert!(shard.routes.confirmed.is_empty() && shard.routes.confirmed.capacity() <= 256);
+    assert!(shard.routes.published.capacity() >= 2000);
+    while !shard.world.awaited.lock().is_empty() {
+        shard.confirm();
+    }
+    assert!(shard.routes.published.capacity() <= 256);
 }
 
 #[test]
 fn filters_that_change_again_and_again_do_not_keep_later_ones_waiting() {
-    let mut shard = Shard::led(&World::new(), 0);
-    shard.commit();
-    let filters: Changes = (0..2000).map(|number| (format!("{number:04}").into(), Some(QoS::AtLeastOnce))).collect();
+    let mut shard = successor(0..0, 0..0);
+    let filters: Changes = (0..2000).map(|number| (numbered(number), Some(QoS::AtLeastOnce))).collect();
     // No subscription has these routes, so each change removes some. Nothing notes that, and they are due again.
-    shard.routes.note_published(1, &filters);
+    shard.routes.published.on_proposed(&filters);
     let mut taken = BTreeSet::new();
     for _ in 0..4 {
         for (filter, _) in &filters {
@@ -387,7 +460,7 @@ fn routes_are_removed_while_higher_filters_keep_coming() {
         if number % 2 == 1 {
             shard.commit();
         }
-        assert!(shard.routes.published.len() <= 16, "{number}");
+        assert!(shard.world.meta.state.read().routes_from(ShardId::new(0), "").count() <= 16, "{number}");
     }
 }
 
@@ -408,7 +481,7 @@ fn many_subscribes_that_are_confirmed_together_are_answered_in_steps_and_in_orde
         let (filters, answer) = (vec!["a".into(), "b".into()], Some((1, id, Outcome::Done)));
         shard.routes.wait(Waiting { owner: shard.owner, filters, answer, retained: Default::default() });
     }
-    let steps = std::iter::from_fn(|| shard.routes.may_be_ready().then(|| shard.routes.ready(&shard.state)));
+    let steps = std::iter::from_fn(|| shard.routes.has_postponed().then(|| shard.routes.ready(&shard.state)));
     let ids: Vec<Vec<u64>> = steps.map(|ready| ready.into_iter().map(|one| one.answer.unwrap().1).collect()).collect();
     assert_eq!(ids, [0..512, 512..1024, 1024..1200].map(Vec::from_iter));
 }
