@@ -79,12 +79,12 @@ struct Check {
 struct Checked {
     found: Option<usize>,
     took: Duration,
-    /// A failure keeps its worker until the caller has it. Otherwise guesses would be checked faster than they are counted.
+    /// After a failure, the permit is held until the caller receives the result. Otherwise guesses would be checked faster than they are counted.
     _worker: Option<OwnedSemaphorePermit>,
 }
 
 impl Check {
-    /// Waits for a worker and computes the hashes. A computation that has begun keeps its worker, also if nobody waits for it.
+    /// Waits for a worker and computes the hashes. A running computation holds its permit even if the caller is cancelled.
     async fn run(self, free: Arc<Semaphore>, is_limited: impl FnOnce() -> bool) -> Result<Checked, Refused> {
         let Ok(Ok(worker)) = timeout(TIMEOUT, free.acquire_owned()).await else { return Err(Refused::Busy) };
         if is_limited() {

@@ -151,13 +151,14 @@ impl Access {
         if is_document_next && passwords.compare(&client, &[], &users.work).await == Err(Refused::Limited) {
             return Err(Refused::Limited);
         }
-        // Before the remaining work, behind which all guesses that came at once would pass the limit.
+        // Count the failure first. The remaining work queues behind other guesses, which would pass the limit meanwhile.
         passwords.note_failure(&client);
         let client = Client { is_counted: true, ..client };
         for source in others {
             source.pretend(client).await;
         }
         if !is_in_document && !is_document_next {
+            // The login has failed already, so only the duration of this comparison matters.
             passwords.compare(&client, &[], &users.work).await.ok();
         }
         found

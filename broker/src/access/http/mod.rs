@@ -83,7 +83,7 @@ impl Http {
         match answer.result {
             // Many servers answer 200 at a wrong URL, and a login can come before the first probe.
             Verdict::Allow if self.dialect == Dialect::Emqx4 && !self.is_selective.load(Ordering::Relaxed) => {
-                self.ask(&nobody(&client)).await?;
+                self.ask(&without_credentials(&client)).await?;
             }
             Verdict::Allow => {}
             Verdict::Deny => return Err(Refused::Wrong),
@@ -121,7 +121,7 @@ impl Http {
     async fn ask(&self, client: &Client<'_>) -> Result<Answer, Refused> {
         let Ok(password) = std::str::from_utf8(client.password) else {
             // A user of the document takes this time too.
-            let asked = Box::pin(self.ask(&nobody(client))).await;
+            let asked = Box::pin(self.ask(&without_credentials(client))).await;
             let not_asked = asked.err().filter(|refused| matches!(refused, Refused::Limited | Refused::Busy));
             return Err(not_asked.unwrap_or(Refused::Wrong));
         };
@@ -181,8 +181,8 @@ impl Http {
     }
 }
 
-/// Returns a login from the same address that no service admits.
-fn nobody<'a>(client: &Client<'a>) -> Client<'a> {
+/// Returns a login from the same address with an empty user name, password and client id.
+fn without_credentials<'a>(client: &Client<'a>) -> Client<'a> {
     Client { username: "", password: &[], client_id: "", ..*client }
 }
 
@@ -197,7 +197,8 @@ impl UserSource for Http {
 
     fn pretend<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            self.ask(&nobody(&client)).await.ok();
+            // Only the duration of the request matters.
+            self.ask(&without_credentials(&client)).await.ok();
         })
     }
 

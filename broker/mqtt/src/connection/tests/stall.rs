@@ -399,15 +399,21 @@ async fn a_disconnect_that_waits_unread_counts_when_the_broker_ends_the_connecti
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_client_that_is_behind_gets_whole_packets_before_the_disconnect_of_a_drain() {
-    let bench = Bench::new();
+/// Returns a client that the broker does not read, because a large message fills its output.
+async fn with_full_output(bench: &Bench) -> Client {
     let mut client = Client::new(bench.stream(1024), V5);
     client.send(Packet::Connect(Box::new(connect(V5)))).await;
     client.connack().await;
     bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 200 << 10))).await;
-    // A malformed packet that is not read before the drain does not change its reason.
     sleep(SECOND).await;
+    client
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_behind_gets_whole_packets_before_the_disconnect_of_a_drain() {
+    let bench = Bench::new();
+    let mut client = with_full_output(&bench).await;
+    // A malformed packet that is not read before the drain does not change its reason.
     client.send_bytes(&[0x80, 0x00]).await;
     let reading = async {
         sleep(SECOND / 2).await;
@@ -423,11 +429,7 @@ async fn the_unread_publishes_of_a_stalled_connection_are_routed_only_if_it_brea
         [(None, false, 0), (None, true, 1), (Some(Close::QueueFull), true, 1), (Some(Close::TakenOver), true, 0)];
     for (close, is_broken, routed) in cases {
         let bench = Bench::new();
-        let mut client = Client::new(bench.stream(1024), V5);
-        client.send(Packet::Connect(Box::new(connect(V5)))).await;
-        client.connack().await;
-        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 200 << 10))).await;
-        sleep(SECOND).await;
+        let mut client = with_full_output(&bench).await;
         client.send_all(publishes(1)).await;
         if let Some(close) = close {
             bench.fake.close(close);
