@@ -28,6 +28,9 @@ const (
 	caseSessions       = "new-sessions"
 	caseStormTransient = "storm-transient"
 	caseStormDurable   = "storm-durable"
+	caseWills          = "storm-wills"
+	caseWillsBusy      = "storm-wills-busy"
+	caseFleet          = "fleet"
 )
 
 // scenario is a case that runs against a started broker.
@@ -38,7 +41,7 @@ type scenario struct {
 }
 
 // suits returns whether the broker can run the case. rumqttd keeps messages for an absent client only in a ring buffer, and
-// NATS refuses subscriptions after about a thousand sessions. The storms compare builds of Covey.
+// NATS refuses subscriptions after about a thousand sessions. The cases with thousands of clients compare builds of Covey.
 func (s scenario) suits(broker string) bool {
 	if strings.HasPrefix(broker, nameMinimal) {
 		return slices.Contains(minimalCases, s.name)
@@ -48,7 +51,7 @@ func (s scenario) suits(broker string) bool {
 		return broker != nameRumqttd
 	case caseMany, caseSessions:
 		return !strings.HasPrefix(broker, nameNats)
-	case caseStormTransient, caseStormDurable:
+	case caseStormTransient, caseStormDurable, caseWills, caseWillsBusy, caseFleet:
 		return strings.HasPrefix(broker, nameNow)
 	default:
 		return true
@@ -56,6 +59,8 @@ func (s scenario) suits(broker string) bool {
 }
 
 func (l load) scenario() scenario { return scenario{l.name, l.qos, l.run} }
+
+var offlineFleet = fleet{sessions: 80_000, beside: load{name: caseFleet, qos: 1, clean: true, lanes: 10, subscribers: 1, window: 16, rate: 1000}}
 
 // scenarios run in this order against the same broker. Those that leave much behind come last.
 var scenarios = []scenario{
@@ -78,4 +83,7 @@ var scenarios = []scenario{
 	{caseRetained, 0, publishRetained},
 	{caseStormTransient, 0, storm{name: caseStormTransient, clients: 3000, filters: 100}.run},
 	{caseStormDurable, 0, storm{name: caseStormDurable, durable: true, clients: 10_000, filters: 30}.run},
+	{caseWills, 1, willStorm{name: caseWills, devices: 8000}.run},
+	{caseWillsBusy, 1, willStorm{name: caseWillsBusy, devices: 8000, crowd: 500}.run},
+	{caseFleet, 1, offlineFleet.run},
 }

@@ -44,6 +44,7 @@ type client struct {
 type account struct {
 	user, password string
 	tls            *tls.Config // nil without TLS
+	willTopic      string      // of the retained will stateOffline; empty without a will
 }
 
 // dial connects with MQTT 3.1.1. `source` is a loopback address; several of them keep ports from running out.
@@ -82,6 +83,10 @@ func (c *client) connect(id string, clean bool, who account) error {
 	body := append(str(nil, "MQTT"), 4, 0, 0, 0)
 	binary.BigEndian.PutUint16(body[8:], keepAlive)
 	body = str(body, id)
+	if who.willTopic != "" {
+		flags |= 0x2c // will, QoS 1, retain
+		body = str(str(body, who.willTopic), stateOffline)
+	}
 	if who.user != "" {
 		flags |= 0xc0
 		body = str(str(body, who.user), who.password)
@@ -182,6 +187,11 @@ func (c *client) receive() ([]byte, error) {
 		}
 		return payload, c.flushIfIdle()
 	}
+}
+
+// lastTopic returns the topic of the message that receive has just returned.
+func (c *client) lastTopic() string {
+	return string(c.inBody[2:][:binary.BigEndian.Uint16(c.inBody)])
 }
 
 // disconnect sends DISCONNECT, closes the sending side, and waits until the broker has closed the connection.

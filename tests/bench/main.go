@@ -162,6 +162,9 @@ func (o options) measure(all *table, broker string, b *running) {
 		if !o.selects(s) || !s.suits(broker) {
 			continue
 		}
+		if s.name == caseFleet {
+			all.fail(broker+", "+s.name, offlineFleet.prepare(b))
+		}
 		result, err := b.accounted(func() (outcome, error) { return s.run(b, o.duration) })
 		all.add(broker, s.name, s.qos, result, err)
 	}

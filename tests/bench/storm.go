@@ -24,18 +24,10 @@ func (s storm) run(b *running, _ time.Duration) (outcome, error) {
 		return outcome{}, err
 	}
 	clients := make([]*client, s.clients)
-	defer func() {
-		for _, c := range clients {
-			if c != nil {
-				c.socket.Close()
-			}
-		}
-	}()
-	if _, err := together(connectingAtOnce, func(w int) (err error) {
-		for n := w; n < s.clients && err == nil; n += connectingAtOnce {
-			source := fmt.Sprintf("127.2.0.%d", w+1)
-			clients[n], err = dial(b.address(n), source, fmt.Sprintf("%s-%d", s.name, n), !s.durable, b.who)
-		}
+	defer closeAll(clients)
+	if err := inParallel(s.clients, func(n int) (err error) {
+		source := fmt.Sprintf("127.2.0.%d", n%connectingAtOnce+1)
+		clients[n], err = dial(b.address(n), source, fmt.Sprintf("%s-%d", s.name, n), !s.durable, b.who)
 		return err
 	}); err != nil {
 		return outcome{}, err
@@ -48,11 +40,35 @@ func (s storm) run(b *running, _ time.Duration) (outcome, error) {
 	})
 	o := counted(s.clients, took)
 	o.note(latencies)
-	// One error stands for thousands.
+	return o, firstOf(err)
+}
+
+// inParallel runs `work` for each number below `count`, connectingAtOnce at a time.
+func inParallel(count int, work func(n int) error) error {
+	_, err := together(connectingAtOnce, func(w int) (err error) {
+		for n := w; n < count && err == nil; n += connectingAtOnce {
+			err = work(n)
+		}
+		return err
+	})
+	return firstOf(err)
+}
+
+// firstOf shortens an error of `together`, which can stand for thousands.
+func firstOf(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
-		return o, fmt.Errorf("%d clients failed, the first with: %w", len(joined.Unwrap()), joined.Unwrap()[0])
+		return fmt.Errorf("%d clients failed, the first with: %w", len(joined.Unwrap()), joined.Unwrap()[0])
 	}
-	return o, nil
+	return err
+}
+
+// closeAll closes the sockets of the clients that have connected, without a DISCONNECT.
+func closeAll(clients []*client) {
+	for _, c := range clients {
+		if c != nil {
+			c.socket.Close()
+		}
+	}
 }
 
 func (s storm) common(number int) string { return fmt.Sprintf("bench/%s/all/%d", s.name, number) }
