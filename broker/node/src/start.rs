@@ -230,7 +230,8 @@ impl Parts {
     fn build(self, pool: Pool) -> Arc<Node> {
         let filters = Filters::new(self.config.mqtt.max_buffered_bytes, self.states.pressure.clone());
         let budget = Budget::new(usize::try_from(self.config.mqtt.max_buffered_bytes).unwrap_or(usize::MAX));
-        let registry = Registry::new(filters.clone(), self.retained.clone(), self.observer.clone(), budget.clone());
+        let (observer, scheduler) = (self.observer.clone(), self.tasks.scheduler().clone());
+        let registry = Registry::new(filters.clone(), self.retained.clone(), observer, budget.clone(), scheduler);
         let (sessions, counter) = (registry.clone(), self.observer.clone());
         let deliver = Arc::new(move |message| sessions.deliver_from_peer(&message));
         let incoming = Incoming::new(filters.clone(), deliver, move || counter.dropped_slow());

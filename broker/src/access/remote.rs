@@ -2,6 +2,9 @@
 //! answers.
 //!
 //! Invariant: while it does not answer, logins do not ask it. Only the probe of its source does.
+//!
+//! A login is [`urgent`](covey_mqtt::scheduler::urgent) from its request for a turn to the end of that turn. Otherwise each step of its question would
+//! wait behind all handshakes: the program would be idle during a storm, and the timeouts would report an outage.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

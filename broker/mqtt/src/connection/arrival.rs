@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use covey_contract::rate::network;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::eviction::Footprint;
 use crate::listener::certificate::ClientCertificate;
@@ -26,6 +27,8 @@ const FEW: usize = 4;
 pub(crate) struct Arrival {
     /// Address of the client, as far as it is known.
     pub(crate) address: IpAddr,
+    /// Time at which the listener accepted it.
+    pub(crate) since: Instant,
     /// Certificate of the client, which was verified.
     pub(crate) certificate: Option<Arc<ClientCertificate>>,
     /// Released when the client is admitted or gone.

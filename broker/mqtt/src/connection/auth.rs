@@ -29,7 +29,7 @@ use crate::session::Sessions;
 /// Re-authentications of one connection. Each verifies a signature and checks all subscriptions.
 const REAUTHENTICATIONS: Rate = Rate { per_second: NonZeroU32::MIN, burst: Duration::from_secs(10) };
 
-/// Duration of a login after which its client may have given up.
+/// Time from the accept of a socket after which its client may have given up.
 const SLOW_LOGIN: Duration = Duration::from_secs(1);
 
 /// A user, and the Authentication Data for its CONNACK.
@@ -54,7 +54,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Handshake<'_, IO> {
         let (version, peer) = (connect.protocol_version, self.arrival.address);
         let (password, data) = (connect.password.take(), connect.properties.authentication_data.take());
         let username = connect.username.as_ref().map(MqttStr::as_str);
-        let (certificate, begin) = (self.arrival.certificate.as_deref(), Instant::now());
+        let certificate = self.arrival.certificate.as_deref();
         let (principal, last_data) = if let Some(method) = &connect.properties.authentication_method {
             let (data, username) = (data.as_deref().unwrap_or_default(), username.unwrap_or_default());
             let exchange = self.exchange(method, AuthRequest { method, data, username, client_id, peer }, context);
@@ -66,7 +66,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> Handshake<'_, IO> {
             (checked.map_err(|code| Refusal::answered(code, version, "not authenticated"))?, None)
         };
         // A client that has given up may be connected again by now, and this CONNECT would take its session over.
-        if begin.elapsed() >= SLOW_LOGIN {
+        if self.arrival.since.elapsed() >= SLOW_LOGIN {
             let read = peek_open(self.io, self.input).await;
             let read = read.ok_or_else(|| Refusal::silent(Rejected::Lost, "closed during authentication"))?;
             context.observer.bytes_received(read);

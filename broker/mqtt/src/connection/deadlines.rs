@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use covey_codec::{ProtocolVersion, ReasonCode};
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::coop::has_budget_remaining;
 use tokio::time::Instant;
 
+use super::Limits;
 use super::close::{Closed, Ending};
 use super::guard::{Guard, Principal};
 use super::open::Connection;
 use super::pace::Pace;
+use super::wire::offer;
 use crate::session::Sessions;
 
 /// Duration of the timer while there is no deadline.
@@ -39,14 +42,20 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         deadlines.into_iter().flatten().min().unwrap_or_else(|| Instant::now() + NO_DEADLINE)
     }
 
-    /// Ends the connection if a deadline has passed.
-    pub(super) async fn on_timer<IO: AsyncRead + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
+    /// Ends the connection if a deadline has passed. On a busy node the task may have waited for its turn all that time, so it first does
+    /// what has become possible meanwhile.
+    pub(super) async fn on_timer<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
         let now = Instant::now();
         let over = |since: Option<Instant>, bound: Duration| since.is_some_and(|since| now >= since + bound);
-        if over(self.output.stalled(), self.context.limits.write_timeout) {
+        let Limits { write_timeout, stall_timeout, .. } = self.context.limits;
+        if over(self.output.stalled(), write_timeout) || over(self.stalled, stall_timeout) {
+            self.take_replies()?;
+            offer(io, &mut self.output).await?;
+        }
+        if over(self.output.stalled(), write_timeout) {
             return Err(Ending::silent(Closed::WriteTimeout, "client reads nothing"));
         }
-        if over(self.stalled, self.context.limits.stall_timeout) {
+        if over(self.stalled, stall_timeout) {
             let detail = "too many publishes are unacknowledged";
             return Err(Ending::silent(Closed::PublishStalled, detail));
         }
@@ -57,10 +66,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         if self.keep_alive.deadline().is_none_or(|deadline| now < deadline) || !self.is_readable() {
             return Ok(());
         }
-        // Bytes that arrived while this task did not run count as activity of the client.
-        self.read_now(io).await?;
+        // A packet that has arrived can take several reads, and more than tokio's budget allows. The timer then fires again.
+        let may_have_more = self.read_now(io).await? || !has_budget_remaining();
         self.decode()?;
-        if self.keep_alive.deadline().is_some_and(|deadline| now >= deadline) && self.is_readable() {
+        if !may_have_more && self.keep_alive.deadline().is_some_and(|deadline| now >= deadline) && self.is_readable() {
             return Err(Ending::told(Closed::KeepAliveTimeout, ReasonCode::KeepAliveTimeout, "keep alive timed out"));
         }
         Ok(())

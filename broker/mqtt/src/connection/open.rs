@@ -362,9 +362,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Handles what is ready without waiting, then writes as much as the socket accepts. Returns whether packets may be
     /// left in the buffer.
     async fn turn<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<bool, Ending> {
-        while let Some(reply) = self.replies.next().now_or_never() {
-            self.on_reply(reply)?;
-        }
+        self.take_replies()?;
         let has_more = self.decode()?;
         if self.handle_events()? {
             yield_now().await;
@@ -376,6 +374,14 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         self.watch_held_publishes();
         self.charge_memory()?;
         Ok(has_more)
+    }
+
+    /// Handles the answers of the session that are ready.
+    pub(super) fn take_replies(&mut self) -> Result<(), Ending> {
+        while let Some(reply) = self.replies.next().now_or_never() {
+            self.on_reply(reply)?;
+        }
+        Ok(())
     }
 
     fn on_wake(&mut self, wake: Wake) -> Result<(), Ending> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use covey_codec::Packet;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use super::close::{Closed, Ending};
 use super::guard::Guard;
@@ -16,10 +16,27 @@ use super::open::{Connection, PACKETS_PER_TURN, TURN};
 use super::wire::{Output, Progress, peek_read, progress};
 use crate::session::Sessions;
 
-/// Longest time for which a stream is read after its connection has ended.
+/// Time for which a stream is read after its connection has ended.
 const REST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Turns that it gets nevertheless. On a busy node, one wait for a turn can take all that time.
+const LEAST_TURNS: usize = 8;
 /// Most turns in which an open stream is searched for a DISCONNECT: about 1 MiB, or 4,096 packets. No rate counts them.
 const SEARCH_TURNS: usize = 64;
+
+/// Bounds the reading of the rest of a stream.
+struct Patience {
+    until: Instant,
+    turns: usize,
+}
+
+impl Patience {
+    /// Yields, and returns whether the reading may go on.
+    async fn next_turn(&mut self) -> bool {
+        yield_now().await;
+        self.turns += 1;
+        self.turns < LEAST_TURNS || Instant::now() < self.until
+    }
+}
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Reads the rest of the stream if a DISCONNECT may wait there. Returns the ending that counts.
@@ -28,16 +45,13 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         io: &mut IO,
         ending: Ending,
     ) -> Ending {
+        let patience = Patience { until: Instant::now() + REST_TIMEOUT, turns: 0 };
         let last = match ending.closed {
-            Closed::Lost if !self.output.is_idle() => {
-                timeout(REST_TIMEOUT, self.handle_rest(io)).await.map(Result::err)
-            }
-            Closed::Drain | Closed::WriteTimeout | Closed::PublishStalled => {
-                timeout(REST_TIMEOUT, self.find_disconnect(io)).await
-            }
+            Closed::Lost if !self.output.is_idle() => self.handle_rest(io, patience).await.err(),
+            Closed::Drain | Closed::WriteTimeout | Closed::PublishStalled => self.find_disconnect(io, patience).await,
             _ => return ending,
         };
-        match last.ok().flatten() {
+        match last {
             // That client reads nothing, so its socket is closed at once.
             Some(last) if ending.closed == Closed::WriteTimeout => Ending { ended: last.ended, ..ending },
             last => last.unwrap_or(ending),
@@ -48,7 +62,11 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     ///
     /// # Errors
     /// Returns the ending that one of the packets causes.
-    async fn handle_rest<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
+    async fn handle_rest<IO: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        io: &mut IO,
+        mut patience: Patience,
+    ) -> Result<(), Ending> {
         // It stays set, because a publish must not overtake one that was discarded.
         let mut discards = false;
         loop {
@@ -59,17 +77,21 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             // After a takeover the next connection may have published newer messages.
             discards |= !self.is_readable() || self.events.ends_with_takeover();
             let has_more = if discards { self.discard_packets()? } else { self.decode()? };
-            if !has_more && !self.read_more(io, true).await {
+            let has_input = has_more || timeout_at(patience.until, self.read_more(io, true)).await == Ok(true);
+            if !has_input || !patience.next_turn().await {
                 return Ok(());
             }
-            yield_now().await;
         }
     }
 
     /// Returns the ending by a DISCONNECT that has arrived on a connection that the broker ends. The packets before it are skipped.
     ///
     /// A PUBLISH ends the search. The broker could not acknowledge it any more, and it may be the message that stands in for the will.
-    async fn find_disconnect<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Option<Ending> {
+    async fn find_disconnect<IO: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        io: &mut IO,
+        mut patience: Patience,
+    ) -> Option<Ending> {
         for _ in 0..SEARCH_TURNS {
             for _ in 0..PACKETS_PER_TURN {
                 match self.input.decode().ok()? {
@@ -80,7 +102,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                     None => return None,
                 }
             }
-            yield_now().await;
+            if !patience.next_turn().await {
+                break;
+            }
         }
         None
     }

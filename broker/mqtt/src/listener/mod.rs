@@ -155,7 +155,7 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
         }
         let socket = BoundedSocket::new(socket, self.context.send_buffers().clone(), self.context.eviction());
         let (footprint, clients) = (Arc::clone(socket.footprint()), self.clients.clone());
-        let arrival = Arrival { address: peer, certificate: None, place, clients, footprint };
+        let arrival = Arrival { address: peer, since: Instant::now(), certificate: None, place, clients, footprint };
         let (transport, context) = (Arc::clone(&self.transport), Arc::clone(&self.context));
         self.context.drain().tasks().spawn(transport.serve(socket, arrival, context));
         Ok(())

@@ -31,6 +31,8 @@ use crate::crowding;
 thread_local! {
     /// The last turn on this thread.
     static LAST_TURN: Cell<Turn> = const { Cell::new(Turn::InOrder) };
+    /// True if the present poll has left an [`Urgent`] pending.
+    static IS_URGENT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Decides when a task waits, and which tasks it may overtake.
@@ -68,6 +70,15 @@ pin_project! {
     }
 }
 
+pin_project! {
+    /// The future of [`urgent`].
+    #[derive(Debug)]
+    pub struct Urgent<F> {
+        #[pin]
+        work: F,
+    }
+}
+
 /// The state of one task. Dropping it removes the task from the queue.
 #[derive(Debug)]
 struct Member {
@@ -99,6 +110,11 @@ impl Scheduler {
         Scheduled { task, member: Member { scheduler: self.clone(), class, place: Place::InTurn(LAST_TURN.get()) } }
     }
 
+    /// Waits until each task that waits for its turn now has had one. It must not be called inside a [`Scheduled`]: see [`let_others_pass`].
+    pub async fn behind_waiting_tasks(&self) {
+        self.run(Class::Last, std::future::ready(())).await;
+    }
+
     /// Calls one slice of tasks in each round of the runtime, until none waits.
     async fn dispatch(self) {
         loop {
@@ -125,6 +141,22 @@ pub async fn let_others_pass() {
 pub async fn let_receivers_pass() {
     if crowding::has_lag() {
         yield_now().await;
+    }
+}
+
+/// Returns a future during which the surrounding [`Scheduled`] waits for no turn. It is for work that holds something for which other
+/// clients wait, such as a connection to a database. The caller must bound the number of tasks that do such work at a time.
+pub fn urgent<F: Future>(work: F) -> Urgent<F> {
+    Urgent { work }
+}
+
+impl<F: Future> Future for Urgent<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let polled = self.project().work.poll(cx);
+        IS_URGENT.set(polled.is_pending());
+        polled
     }
 }
 
@@ -164,8 +196,13 @@ impl<F: Future> Future for Scheduled<F> {
         LAST_TURN.set(turn);
         let began = (this.member.class != Class::Link).then(Instant::now);
         crowding::begin_poll();
+        IS_URGENT.set(false);
         let polled = this.task.poll(cx);
-        this.member.place = if crowding::has_lag() { Place::Ahead } else { Place::Outside };
+        this.member.place = match (IS_URGENT.get(), crowding::has_lag()) {
+            (true, _) => Place::InTurn(turn),
+            (false, true) => Place::Ahead,
+            (false, false) => Place::Outside,
+        };
         if let Some(time) = began.map(|began| began.elapsed() + crowding::deferred()) {
             this.member.scheduler.0.queue.lock().charge(turn, time);
         }

@@ -210,3 +210,19 @@ async fn work_that_a_task_leaves_to_others_ends_its_turn_and_counts_in_the_slice
     };
     assert_eq!([SLICE / 3, SLICE / 3, SLICE, SHORT].map(must_yield), [Some(false), Some(false), Some(true), None]);
 }
+
+#[tokio::test]
+async fn a_task_waits_for_no_turn_during_urgent_work_and_for_each_one_afterwards() {
+    let scheduler = Scheduler::new(1);
+    scheduler.0.queue.lock().charge(Turn::InOrder, SLICE);
+    let polls = Cell::new(0);
+    let mut task = std::pin::pin!(scheduler.proceed(CROWD, async {
+        urgent(yield_now()).await;
+        polls.set(1);
+        yield_now().await;
+        polls.set(2);
+    }));
+    // The slice is used up, and no dispatcher runs meanwhile.
+    let seen = [(); 3].map(|()| (task.as_mut().now_or_never(), polls.get()).1);
+    assert_eq!(seen, [0, 1, 1]);
+}

@@ -33,6 +33,8 @@ use crate::transient::TransientSession;
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The part of it in which it may wait for earlier CONNECTs with its client id. A later claim would only close their connection.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time that it waits for meta at least. On a busy node its claim may be committed long before it runs again.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a CONNECT gives the former connection of its client no further turn. That one may never stop sending.
 const FORMER_PATIENCE: Duration = Duration::from_secs(1);
 /// Pause between two looks at that connection.
@@ -95,7 +97,7 @@ impl Sessions for NodeSessions {
         }
         let connected = self.open(&request, &claimed, epoch, connection);
         // The messages and the will of the former connection may have been stored as hints before the claim was answered.
-        if timeout_at(until, context.handoff.barrier(epoch)).await.is_err() {
+        if timeout_at(until.max(Instant::now() + BARRIER_TIMEOUT), context.handoff.barrier(epoch)).await.is_err() {
             debug!(client_id = client_id(), "refused: this node has not caught up with meta in time");
             connected.session.end(Ended { drop_will: true, expiry: None });
             return Err(ReasonCode::ServerUnavailable);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use covey_codec::{MqttStr, ProtocolVersion, QoS};
 use covey_mqtt::budget::{Backlog, Room};
 use covey_mqtt::events;
+use covey_mqtt::scheduler::Scheduler;
 use covey_mqtt::session::{Close, Delivery, Event};
 use covey_types::{ConnectionId, NodeEpoch, OwnerEpoch};
 use parking_lot::{Mutex, MutexGuard};
@@ -160,14 +161,19 @@ impl LocalSession {
     }
 
     /// Queues a QoS 1 or 2 delivery for a transient session; a full queue closes the session (0x97).
-    pub(super) fn queue(self: &Arc<Self>, delivery: Box<Delivery>) {
+    pub(super) fn queue(self: &Arc<Self>, delivery: Box<Delivery>, scheduler: &Scheduler) {
         if let SessionState::Transient(session) = &mut *self.state.lock() {
-            self.push(session, delivery);
+            self.push(session, delivery, scheduler);
         }
     }
 
     /// Queues a delivery for the transient session, which is that of the locked state.
-    pub(super) fn push(self: &Arc<Self>, session: &mut TransientSession, mut delivery: Box<Delivery>) {
+    pub(super) fn push(
+        self: &Arc<Self>,
+        session: &mut TransientSession,
+        mut delivery: Box<Delivery>,
+        scheduler: &Scheduler,
+    ) {
         if !self.admit(&mut delivery) {
             return;
         }
@@ -176,20 +182,27 @@ impl LocalSession {
             Err(Full) => self.close(Close::QueueFull),
         }
         if let Some(patience) = session.queue.watch_burst() {
-            tokio::spawn(Self::watch_burst(Arc::downgrade(self), patience));
+            tokio::spawn(Self::watch_burst(Arc::downgrade(self), scheduler.clone(), patience));
         }
     }
 
     /// Closes a transient session whose client does not work its burst off.
-    async fn watch_burst(session: Weak<Self>, mut patience: Duration) {
+    ///
+    /// On a busy node a connection can wait for its turn longer than the `patience`, which is the client's. So that time begins when
+    /// the connection has written its deliveries, and the connection reads the acknowledgements before each check.
+    async fn watch_burst(session: Weak<Self>, scheduler: Scheduler, mut patience: Duration) {
         let began = Instant::now();
+        scheduler.behind_waiting_tasks().await;
+        let mut was_busy = session.upgrade().is_some_and(|session| session.backlog.is_busy());
         loop {
             sleep(patience).await;
+            scheduler.behind_waiting_tasks().await;
             let Some(session) = session.upgrade() else { return };
             // Locked until it is closed, or a later message could follow those that were dropped.
             let SessionState::Transient(transient) = &mut *session.state.lock() else { return };
-            match transient.queue.check_burst(began.elapsed(), session.backlog.is_busy()) {
-                Ok(Some(next)) => patience = next,
+            let is_busy = session.backlog.is_busy();
+            match transient.queue.check_burst(began.elapsed(), was_busy || is_busy) {
+                Ok(Some(next)) => (patience, was_busy) = (next, is_busy),
                 Ok(None) => return,
                 Err(Full) => return session.close(Close::QueueFull),
             }

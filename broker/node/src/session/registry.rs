@@ -10,6 +10,7 @@ use covey_core::shard::{Once, Publication};
 use covey_core::subscriptions::{Match, Matches};
 use covey_core::topic::{Name, SplitName};
 use covey_mqtt::budget::{Backlog, Budget};
+use covey_mqtt::scheduler::Scheduler;
 use covey_mqtt::session::{Close, Delivery, Event, Message};
 use covey_types::{ConnectionId, InboxSeq, OwnerEpoch};
 use parking_lot::Mutex;
@@ -42,6 +43,8 @@ pub(crate) struct Registry {
     key_locks: [Mutex<()>; KEY_LOCKS],
     /// Counts the bytes that connections hold.
     budget: Budget,
+    /// Gives the connections their turns.
+    scheduler: Scheduler,
     /// Large payloads that wait for several connections.
     pub(super) payloads: Payloads,
 }
@@ -103,10 +106,11 @@ impl Registry {
         retained: Arc<RetainedMessages>,
         observer: Arc<dyn Observer>,
         budget: Budget,
+        scheduler: Scheduler,
     ) -> Arc<Self> {
         let (sessions, seen, key_locks) = Default::default();
         let payloads = Payloads::new(budget.clone());
-        Arc::new(Self { filters, retained, observer, sessions, seen, key_locks, budget, payloads })
+        Arc::new(Self { filters, retained, observer, sessions, seen, key_locks, budget, scheduler, payloads })
     }
 
     /// Registers a session. If two connections have the same client id, the one with the older owner epoch is closed.
@@ -279,7 +283,7 @@ impl Registry {
 
     fn deliver_to(&self, session: &Arc<LocalSession>, delivery: Box<Delivery>, retained: Option<Retained<'_>>) {
         if delivery.message.qos > QoS::AtMostOnce {
-            return session.queue(delivery);
+            return session.queue(delivery, &self.scheduler);
         }
         let Some(Retained { copy, body }) = retained else { return self.send_qos0(session, delivery) };
         // Locked until it is sent: a newer retained message is either noted before, or sent behind it.

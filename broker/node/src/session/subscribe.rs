@@ -261,7 +261,7 @@ impl NodeSession {
                             message.and_then(|message| retained_delivery(&message, &request.wanted, payloads));
                         if let Some(delivery) = delivery {
                             session.note_retained(found);
-                            self.local.push(session, delivery);
+                            self.local.push(session, delivery, self.context.tasks.scheduler());
                         }
                         return true;
                     }

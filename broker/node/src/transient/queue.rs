@@ -88,8 +88,8 @@ impl Queue {
         Some(PATIENCE + Duration::from_secs((largest / SLOW_LINK_BYTES) as u64))
     }
 
-    /// Returns the time until the next check; `None` if the burst is over. `is_unread` means that acknowledgements may wait behind
-    /// other packets of the client.
+    /// Returns the time until the next check; `None` if the burst is over. `is_unread` means that the connection had work
+    /// left, behind which deliveries or acknowledgements may have waited.
     ///
     /// # Errors
     /// Returns [`Full`] and drops all waiting messages if the client has acknowledged nothing, or the burst is too old.

@@ -1,6 +1,5 @@
 //! Sessions on a node whose scheduler has a long queue. All tests have one thread, so that the order of tasks is that of the scheduler.
 
-use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ async fn crowd(scheduler: &Scheduler, count: usize) -> JoinSet<()> {
     };
     let tasks = (0..count).map(|_| scheduler.run(user(scheduler), busy())).collect();
     yield_now().await;
-    scheduler.run(Class::Last, ready(())).await;
+    scheduler.behind_waiting_tasks().await;
     tasks
 }
 
@@ -107,4 +106,26 @@ async fn a_connection_that_is_always_busy_is_taken_over() {
     former.backlog.set_busy(true);
     cluster.admitted(0, "device").await;
     assert!(matches!(former.events.try_recv(), Some(Event::Close(Close::TakenOver))));
+}
+
+#[tokio::test]
+async fn a_burst_is_kept_for_a_connection_that_waits_for_its_turn_longer_than_a_client_may() {
+    const MESSAGES: usize = 2000;
+    let cluster = single_node().await;
+    let mut monitor = cluster.admit(0, request("monitor", 0)).await;
+    subscribe(&monitor.session, filter("state")).await;
+    let publisher = cluster.admit(0, request("publisher", 0)).await;
+
+    let scheduler = cluster.sessions(0).scheduler();
+    let mut busy = crowd(scheduler, 2200).await;
+    (0..MESSAGES).for_each(|_| drop(publisher.session.publish(message("state", "offline"), None)));
+    // The first turn writes the deliveries, and the second one reads their acknowledgements.
+    let connection = async {
+        yield_now().await;
+        busy.abort_all();
+        for _ in 0..MESSAGES {
+            assert_eq!(take(&mut monitor).await, "offline");
+        }
+    };
+    scheduler.run(user(scheduler), connection).await;
 }

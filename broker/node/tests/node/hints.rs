@@ -194,3 +194,13 @@ async fn a_node_that_cannot_catch_up_refuses_a_connect_without_its_will() {
     publish(&scene.cluster.admit(2, device).await.session, message("state", "second")).await;
     scene.expect(&["first", "second"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connect_whose_task_runs_late_after_its_claim_still_gets_time_for_the_barrier() {
+    let scene = Scene::new(|_| ()).await;
+    let mut connecting = Box::pin(scene.cluster.sessions(0).connect(request("late", 600)));
+    assert!(futures::poll!(&mut connecting).is_pending());
+    // The wait for a turn. A CONNECT has 5 s.
+    sleep(Duration::from_millis(5100)).await;
+    assert_eq!(connecting.await.err(), None);
+}

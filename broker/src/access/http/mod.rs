@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::http::Method;
 use covey_contract::access::MAX_PASSWORD_BYTES;
 use covey_contract::config::{Credentials, Dialect, Http as Settings};
+use covey_mqtt::scheduler::urgent;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -127,12 +128,17 @@ impl Http {
         };
         let peerhost = client.peer.to_canonical().to_string();
         let login = Login { username: client.username, password, clientid: client.client_id, peerhost: &peerhost };
+        urgent(self.ask_in_turn(client, &login)).await
+    }
+
+    /// Waits for a turn, and makes the request for a client.
+    async fn ask_in_turn(&self, client: &Client<'_>, login: &Login<'_>) -> Result<Answer, Refused> {
         let turn = self.remote.turn().await?;
         // Guesses that came at once have all passed the limit before the first of them failed.
         if self.context.passwords.is_limited(client) {
             return Err(Refused::Limited);
         }
-        let answer = self.post(&login).await;
+        let answer = self.post(login).await;
         self.remote.count(SourceResult::of(&answer));
         let error = match answer {
             Ok(answer) => return Ok(answer),

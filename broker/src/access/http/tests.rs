@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::access::tests::injection::hostile_names;
+use crate::access::tests::storm::without_further_turns;
 use crate::access::tests::{Counts, Disk, PEER, allow, apply, document, hmac, login, may_publish, user};
 use crate::access::{Access, Failure};
 
@@ -92,6 +93,13 @@ async fn the_service_admits_a_client_with_the_rules_in_its_answer() {
     let disk = Disk::new();
     let root = login(&open(&disk, true).await, "root", "").await.unwrap();
     assert!(may_publish(&root, "a"));
+}
+
+#[tokio::test]
+async fn a_request_does_not_wait_behind_the_handshakes_of_a_storm() {
+    let disk = Disk::new();
+    let access = open(&disk, false).await;
+    without_further_turns(login(&access, "ann", "secret")).await.unwrap();
 }
 
 #[tokio::test]

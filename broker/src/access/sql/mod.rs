@@ -22,6 +22,7 @@ use std::time::Duration;
 use covey_contract::access::{MAX_PASSWORD_BYTES, SharedUser, User};
 use covey_contract::config::{Credentials, Sql as Settings};
 use covey_core::access::Rules;
+use covey_mqtt::scheduler::urgent;
 use covey_sql::{CONNECTIONS, Database, Error, Query, Table, Values};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -96,7 +97,7 @@ impl Sql {
         if passwords.is_limited(&client) {
             return Err(Refused::Limited);
         }
-        let found = self.find_for_login(&client).await?;
+        let found = urgent(self.find_for_login(&client)).await?;
         let hashes: Vec<&Hash> = found.iter().filter_map(|found| found.hash.as_ref().ok()).collect();
         let work = self.work(&hashes);
         let compared = passwords.compare(&client, &hashes, &work).await;
@@ -109,9 +110,7 @@ impl Sql {
         }
         compared?;
         let hash = found.hash.as_ref().map_err(|_| Refused::Wrong)?;
-        let turn = self.remote.turn().await?;
-        let (_, rules) = self.rules(&key, found.is_superuser).await?;
-        drop(turn);
+        let rules = urgent(self.rules_for_login(&key, found.is_superuser)).await?;
         let (grant, is_changed) = self.cache.lock().put(&key, hash.clone(), rules, self.settings.cache_ttl);
         if is_changed {
             self.context.announce();
@@ -130,7 +129,7 @@ impl Sql {
     /// Makes the query and the work of a login with an unknown name: no user has an empty one.
     async fn refuse(&self, client: Client<'_>) {
         let nobody = Client { username: "", ..client };
-        if self.find_for_login(&nobody).await.is_ok() {
+        if urgent(self.find_for_login(&nobody)).await.is_ok() {
             self.context.passwords.compare(&nobody, &[], &self.work(&[])).await.ok();
         }
     }
@@ -155,6 +154,12 @@ impl Sql {
             passwords.note_failure(client);
         }
         found
+    }
+
+    /// Waits for a turn, and reads the rules of a client whose password has matched.
+    async fn rules_for_login(&self, client: &Key, is_superuser: bool) -> Result<Rules, Refused> {
+        let _turn = self.remote.turn().await?;
+        Ok(self.rules(client, is_superuser).await?.1)
     }
 
     /// Reads the user of a client. `None` if there is none.

@@ -1,4 +1,4 @@
-//! A database server that falls silent.
+//! A database server that answers no query.
 
 use std::time::Duration;
 
@@ -10,6 +10,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::*;
+use crate::access::tests::storm::without_further_turns;
+use crate::access::tests::{Counts, PEER};
 
 /// Admits a client as PostgreSQL does. Returns its connection once a query has begun to arrive.
 async fn until_query(listener: &TcpListener) -> std::io::Result<TcpStream> {
@@ -22,10 +24,8 @@ async fn until_query(listener: &TcpListener) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-#[tokio::test]
-async fn a_connection_whose_server_falls_silent_is_closed() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let settings = Settings {
+fn settings_for(listener: &TcpListener) -> Settings {
+    Settings {
         driver: Driver::PostgreSQL,
         host: "127.0.0.1".into(),
         port: listener.local_addr().unwrap().port(),
@@ -36,7 +36,32 @@ async fn a_connection_whose_server_falls_silent_is_closed() {
         password_hash: HashMethod::default(),
         superusers: false,
         cache_ttl: Duration::from_mins(1),
-    };
+    }
+}
+
+#[tokio::test]
+async fn a_query_does_not_wait_behind_the_handshakes_of_a_storm() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let context = SourceContext::new(Arc::new(Counts::default()));
+    let sql = Sql::open(&settings_for(&listener), Path::new("/nonexistent"), context);
+    // The server hangs up, which ends the login.
+    tokio::spawn(async move {
+        loop {
+            drop(until_query(&listener).await);
+        }
+    });
+    let client =
+        Client { username: "ann", password: b"x", client_id: "c1", peer: PEER, certificate: &[], is_counted: false };
+    assert_eq!(without_further_turns(sql.login(client)).await.err(), Some(Refused::Unavailable));
+    // Otherwise a name in the access document would take longer.
+    sql.remote.set_down(false);
+    without_further_turns(sql.pretend(client)).await;
+}
+
+#[tokio::test]
+async fn a_connection_whose_server_falls_silent_is_closed() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let settings = settings_for(&listener);
     let database = Database::open(&settings, Path::new("/nonexistent"));
     let query = database.query(&settings.user_query);
     let values = Values { username: "ann", client_id: "c1", address: "::1" };

@@ -3,6 +3,7 @@
 mod copy;
 mod counts;
 pub(super) mod injection;
+pub(super) mod storm;
 
 use std::os::unix::fs::symlink;
 use std::path::Path;

@@ -12,6 +12,7 @@ mod fake;
 mod flush;
 mod handshake;
 mod hints;
+mod late_turns;
 mod listener;
 mod listener_limits;
 mod memory;
@@ -34,6 +35,7 @@ use covey_codec::packet::{ConnAck, Connect};
 use covey_codec::{Packet, ProtocolVersion, ReasonCode};
 use covey_contract::config::Rates;
 use tokio::io::DuplexStream;
+use tokio::time::Instant;
 
 use self::client::{Client, connect};
 use self::counts::Counts;
@@ -110,7 +112,14 @@ impl Bench {
     fn arrival(&self) -> Arrival {
         let place = self.context.places().take(None).unwrap();
         let footprint = self.context.eviction().register(None);
-        Arrival { address: PEER, certificate: None, place, clients: self.clients.clone(), footprint }
+        Arrival {
+            address: PEER,
+            since: Instant::now(),
+            certificate: None,
+            place,
+            clients: self.clients.clone(),
+            footprint,
+        }
     }
 
     /// Returns a stream whose other end is served. It buffers `room` bytes in each direction.
