@@ -6,7 +6,7 @@ use std::time::Duration;
 use covey_contract::log_limited;
 use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::meta::{Answer, Command};
-use covey_core::shard::{Operation, Outcome, Publication, Will};
+use covey_core::shard::{Operation, Outcome, Publication};
 use covey_raft::RaftGroups;
 use covey_types::GroupId;
 use futures::future::BoxFuture;
@@ -15,7 +15,7 @@ use tracing::warn;
 
 use crate::Observer;
 use crate::network::Network;
-use crate::publish::{Reading, RetainedMessages, WillPublisher};
+use crate::publish::{DueWill, Reading, RetainedMessages, WillPublisher};
 use crate::shard::LeaderContext;
 use crate::tally::Tally;
 
@@ -86,9 +86,9 @@ impl LeaderContext for NodeLeaderContext {
         self.retained.is_replaced(topic, index, body)
     }
 
-    fn publish_will(&self, key: Box<str>, will: Will, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
+    fn publish_will(&self, due: DueWill, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
         let wills = self.wills.clone();
-        Box::pin(async move { wills.publish(key, will, routed).await })
+        Box::pin(async move { wills.publish(due, routed).await })
     }
 
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>> {

@@ -1,6 +1,6 @@
 //! The state machine of the retained group, entry by entry.
 
-use covey_types::OwnerEpoch;
+use covey_types::{OwnerEpoch, ShardId};
 
 use super::*;
 use crate::shard::Once;
@@ -221,6 +221,15 @@ impl Group {
     fn restart(&mut self) {
         self.state = RetainedState::restore(0, self.rows.clone()).unwrap();
     }
+}
+
+#[test]
+fn a_will_is_recognised_after_those_of_a_large_fleet() {
+    let (mut written, will) =
+        (written::Written::default(), |number| Once::of_will(ShardId::new(7), (1 << 40) + number));
+    (0..400_000).for_each(|number| written.note(will(number), 1 + number, Outcome::Stored));
+    assert_eq!(written.outcome_of(&will(0)), Some(Outcome::Repeated { index: 1 }));
+    assert_eq!(written.outcome_of(&will(400_000)), None);
 }
 
 #[test]

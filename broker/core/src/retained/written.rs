@@ -11,7 +11,7 @@ use super::Outcome;
 use crate::rows::{self, Rows};
 use crate::shard::Once;
 
-/// Most bytes that the keys are charged: about 35,000 wills or publishers.
+/// Most bytes that the keys are charged: about 35,000 publishers, or up to 400,000 wills.
 const MAX_BYTES: usize = 16 << 20;
 /// Bytes that a key is charged besides its text, which is held twice.
 const KEY_BYTES: usize = 400;

@@ -358,7 +358,7 @@ mod unnumbered {
 /// or a will.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Once {
-    /// Source of the numbers: `q:<client id>:<owner epoch that created the session>` or `w:<shard>:<number of the will>`.
+    /// Source of the numbers: `q:<client id>:<owner epoch that created the session>` or `w:<shard>:<number of the first will>`.
     pub key: Box<str>,
     /// Number of the message within the key.
     pub number: u64,
@@ -438,13 +438,6 @@ impl Claim {
     /// Returns the connection that holds the session after this claim.
     pub fn holder(&self) -> Holder {
         Holder { node: self.node, epoch: self.epoch, connection: self.connection }
-    }
-}
-
-impl Once {
-    /// Returns whether the key is that of a will.
-    pub fn is_will(&self) -> bool {
-        self.key.starts_with("w:")
     }
 }
 

@@ -29,6 +29,7 @@ mod sweep;
 mod timers;
 mod users;
 mod view;
+mod wills;
 mod work;
 
 pub use crate::subscriptions::Options;
@@ -46,6 +47,7 @@ pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};
 pub use sweep::{BOUNDED_ENTRIES, SWEPT_MEMBERS, SWEPT_SUBSCRIPTIONS};
 pub use users::{QuotaUse, USER_QUOTAS};
+pub use wills::GROUPED_WILLS;
 pub use work::{ENTRY_WORK, FILTERS_PER_OPERATION};
 
 #[cfg(test)]

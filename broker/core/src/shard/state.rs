@@ -254,16 +254,6 @@ impl ShardState {
         }
     }
 
-    /// Assigns a number to the will of a session and stores it for the leader. It stays charged.
-    fn queue_will(&mut self, will: Option<Box<Will>>, rows: &mut dyn Rows) {
-        let Some(will) = will else { return };
-        self.header.last_will += 1;
-        let number = self.header.last_will;
-        rows.put(rows::key(b'w', &[number]), rows::encode(&will));
-        self.wills.insert(number, *will);
-        self.effects.push(Effect::Will(number));
-    }
-
     pub(super) fn end(&mut self, end: &End, rows: &mut dyn Rows) -> Outcome {
         let Some((id, session)) = self.held(&end.client, end.owner) else { return Outcome::Stale };
         let profile = &mut session.profile;

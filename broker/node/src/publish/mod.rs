@@ -5,6 +5,7 @@ mod by_user;
 pub(crate) mod message;
 mod pending_ack;
 pub(crate) mod read_index;
+mod receipts;
 mod retained;
 mod retained_limit;
 mod retained_queue;
@@ -14,10 +15,10 @@ mod will;
 pub(crate) use broadcasts::{Broadcasts, Permit};
 pub(crate) use by_user::UserSlot;
 pub(crate) use pending_ack::PendingAck;
+#[cfg(test)]
+pub(crate) use receipts::allow_for_receipts;
 pub(crate) use retained::{Pace, Reading, RetainedMessages, Writer};
 pub(crate) use retained_queue::Job;
 pub(crate) use route::{Attempt, Fill, Router, Unrouted};
-pub(crate) use will::WillPublisher;
-#[cfg(test)]
-pub(crate) use will::allow_for_receipts;
+pub(crate) use will::{DueWill, WillPublisher};
 pub use will::{WillAuthor, WillJudge};

@@ -10,7 +10,7 @@ use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::retained::{Entry, FencingToken, Message, Outcome, Refusal, Write};
 use covey_core::shard::Publication;
 use covey_core::topic::{Filter, Name, Position};
-use covey_mqtt::budget::{Budget, Charge};
+use covey_mqtt::budget::Budget;
 use covey_mqtt::connection::{UserRate, UserRates};
 use covey_raft::RaftGroups;
 use covey_types::{GroupId, NodeEpoch, NodeId, OwnerEpoch};
@@ -24,7 +24,7 @@ use super::by_user::{ByUser, UserSlot};
 use super::message::{is_empty, split_publisher, with_publisher};
 use super::read_index;
 use super::retained_limit::Limits;
-use super::retained_queue::{Job, RetainedQueue};
+use super::retained_queue::{Job, RetainedQueue, Source};
 use crate::channel::{reply, tell};
 use crate::membership::FormatLevel;
 use crate::state::{Loading, RetainedReplica};
@@ -224,12 +224,19 @@ impl RetainedMessages {
         if self.format_level.is_at_least(FormatLevel::RETAINED_FENCES) {
             write.token = Some(FencingToken { key: fence_key(publisher, &message.topic), owner });
         }
-        self.queue(write, Some(publisher.into()), Some(self.user_windows[user].charge(window::size(message))))
+        let charge = self.user_windows[user].charge(window::size(message));
+        self.queue(write, Source::Client { id: publisher.into(), _charge: charge })
     }
 
     /// Does the same for a will. It counts in the window of its leader, and must not keep publishers out of this one.
-    pub(crate) fn store_will(&self, epoch: NodeEpoch, will: &Publication, empty: bool) -> Stored {
-        self.queue(self.write(epoch, will, empty, will.body.clone()), None, None)
+    pub(crate) fn store_will(
+        &self,
+        epoch: NodeEpoch,
+        will: &Publication,
+        empty: bool,
+        term: &CancellationToken,
+    ) -> Stored {
+        self.queue(self.write(epoch, will, empty, will.body.clone()), Source::Will(term.clone()))
     }
 
     fn write(&self, epoch: NodeEpoch, message: &Publication, empty: bool, body: Bytes) -> Write {
@@ -249,9 +256,9 @@ impl RetainedMessages {
         }
     }
 
-    fn queue(&self, write: Write, publisher: Option<Box<str>>, charge: Option<Charge>) -> Stored {
+    fn queue(&self, write: Write, source: Source) -> Stored {
         let (answer, receiver) = oneshot::channel();
-        tell(&self.jobs, Job { write, publisher, answer, _charge: charge });
+        tell(&self.jobs, Job { write, source, answer });
         receiver
     }
 
@@ -362,13 +369,16 @@ impl RetainedMessages {
                     }
                 }
             }
-            std::iter::from_fn(|| jobs.try_recv().ok()).for_each(|job| waiting.push(job));
+            waiting.push_all(&mut jobs);
             let (limits, batches) = {
                 let (state, limits) = (self.replica.read().await, Limits::now(&self.replica));
                 (limits, limits.split(waiting.take_batch(), &state))
             };
             for batch in batches {
-                self.commit(self.number(batch), limits, &shutdown).await;
+                tokio::select! {
+                    () = self.commit(self.number(batch), limits, &shutdown) => {}
+                    never = waiting.tidy(&mut jobs) => match never {},
+                }
             }
         }
     }

@@ -1,6 +1,5 @@
 //! Publishing of wills, by the leader of the shard that holds them.
 
-use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,25 +8,24 @@ use covey_contract::log_limited;
 use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::retained::Outcome;
 use covey_core::shard::{Once, Publication, Will};
-use covey_core::topic::Name;
-use covey_mqtt::scheduler::{Class, Scheduler};
+use covey_mqtt::scheduler::Scheduler;
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use super::message;
 use super::pending_ack::PendingAck;
+use super::receipts::allow_for_receipts;
 use super::retained::RetainedMessages;
 use super::route::{Attempt, Fill, Router, Unrouted};
 use crate::lease::Lease;
-use crate::transient::{Barrier, Handoff, Peers};
+use crate::transient::{Barrier, Handoff};
 use crate::turn::Turn;
 use crate::usage::ClusterUsage;
 
 /// Pause before a will is published again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Longest time that the next CONNECT of a device waits for the receivers of its will, which may be on a node that has died.
-const RECEIPT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Returns whether the rules in force still allow a will. It must not block.
 pub type WillJudge = Arc<dyn Fn(&WillAuthor<'_>, &Will) -> bool + Send + Sync>;
@@ -49,6 +47,16 @@ impl WillAuthor<'_> {
     pub(crate) fn append_to(&self, packet: &[u8]) -> Bytes {
         [packet, &covey_core::encode(self)].concat().into()
     }
+}
+
+/// A will that the leader of its shard publishes.
+#[derive(Debug)]
+pub(crate) struct DueWill {
+    pub(crate) will: Will,
+    /// Receivers deduplicate by it.
+    pub(crate) once: Once,
+    /// Cancelled when the term of that leader ends.
+    pub(crate) term: CancellationToken,
 }
 
 /// Publishes wills under the epochs of this node.
@@ -78,19 +86,20 @@ impl std::fmt::Debug for WillPublisher {
 }
 
 impl WillPublisher {
-    /// Publishes a will under this node's epoch, and again under later epochs until it succeeds. Receivers deduplicate
-    /// by `key`. A will that the rules no longer allow is discarded. `routed` is dropped when all receivers have the will or a hint, at the latest
-    /// [`RECEIPT_PATIENCE`] after it was stored and sent to them.
-    pub(crate) async fn publish(&self, key: Box<str>, mut will: Will, routed: oneshot::Sender<()>) {
-        let author = will.body.split_off(message::packet_len(&will.body));
+    /// Publishes a will under this node's epoch, and again under later epochs until it succeeds.
+    /// A will that the rules no longer allow is discarded. `routed` is dropped when all receivers have the will or a hint,
+    /// or when it is stored and they have [stalled](super::receipts).
+    pub(crate) async fn publish(&self, mut due: DueWill, routed: oneshot::Sender<()>) {
+        let author = due.will.body.split_off(message::packet_len(&due.will.body));
+        let will = &due.will;
         if let Ok(author) = postcard::from_bytes::<WillAuthor<'_>>(&author)
-            && !(self.judge)(&author, &will)
+            && !(self.judge)(&author, will)
         {
             let (user, client_id) = (cut(&author.username, NAME_BYTES), cut(&author.client_id, NAME_BYTES));
             log_limited!(INFO, user, client_id, "will discarded, the rules no longer allow it");
             return;
         }
-        let fill = if self.usage.take_space_for_will(&will) {
+        let fill = if self.usage.take_space_for_will(will) {
             Fill::Will
         } else {
             let topic = cut(&will.topic, NAME_BYTES);
@@ -101,22 +110,22 @@ impl WillPublisher {
         let sent = Notify::new();
         let impatient = async {
             sent.notified().await;
-            allow_for_receipts(&self.router.peers, &will.topic).await;
+            allow_for_receipts(&self.router.peers, &self.router.shards_wanting(&will.topic), &will.topic).await;
             drop(routed);
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = self.deliver(&key, &will, fill, &sent) => {}
+            () = self.deliver(&due, fill, &sent) => {}
             () = impatient => {}
         }
     }
 
     /// Routes a will until all its receivers have answered. Notifies `sent` after each attempt has begun.
-    async fn deliver(&self, key: &str, will: &Will, fill: Fill, sent: &Notify) {
+    async fn deliver(&self, due: &DueWill, fill: Fill, sent: &Notify) {
         loop {
             if let Some(epoch) = self.lease.epoch()
                 && self.lease.until_valid(epoch).await.is_ok()
-                && let Some(pending) = self.route(key, will, fill, epoch).await
+                && let Some(pending) = self.route(due, fill, epoch).await
             {
                 sent.notify_one();
                 if pending.outcome().await.is_some() {
@@ -128,7 +137,8 @@ impl WillPublisher {
     }
 
     /// Stores the will if it is retained, and routes it. Returns `None` if the lease was lost.
-    async fn route(&self, key: &str, will: &Will, fill: Fill, epoch: NodeEpoch) -> Option<PendingAck> {
+    async fn route(&self, due: &DueWill, fill: Fill, epoch: NodeEpoch) -> Option<PendingAck> {
+        let DueWill { will, once, term } = due;
         // A decoded message must not live across an await. It is a copy that no limit counts, up to 13 times as large as the
         // body if that has many user properties, and all wills of a dead node wait here at once.
         let Some(is_empty) = message::is_empty(&will.body) else {
@@ -142,12 +152,12 @@ impl WillPublisher {
             // It counts from the publication (MQTT 5, 3.1.3.2.4).
             expiry: message::given_expiry(&will.body),
             retained_index: None,
-            once: Some(Once { key: key.into(), number: 1, floor: 0 }),
+            once: Some(once.clone()),
             body: will.body.clone(),
         };
         let mut barrier = self.handoff.barrier(epoch);
         if will.retain {
-            publication.retained_index = Some(self.retain(&publication, is_empty, epoch).await?);
+            publication.retained_index = Some(self.retain(&publication, is_empty, epoch, term).await?);
         }
         loop {
             let route = || self.router.route(&publication, Attempt::First, fill, epoch);
@@ -161,12 +171,19 @@ impl WillPublisher {
 
     /// Stores a retained will and returns its index; `None` if the lease was lost. A will that does not fit deletes the message of
     /// its topic, which would otherwise go on saying that the device is online.
-    async fn retain(&self, will: &Publication, is_empty: bool, epoch: NodeEpoch) -> Option<u64> {
-        let (mut index, mut outcome) = self.retained.store_will(epoch, will, is_empty).await.ok()?;
+    async fn retain(
+        &self,
+        will: &Publication,
+        is_empty: bool,
+        epoch: NodeEpoch,
+        term: &CancellationToken,
+    ) -> Option<u64> {
+        let (mut index, mut outcome) = self.retained.store_will(epoch, will, is_empty, term).await.ok()?;
         if outcome == Outcome::Full {
             let topic = cut(&will.topic, NAME_BYTES);
             log_limited!(WARN, topic, "a will is not retained, the retained messages are at mqtt.maxRetainedBytes");
-            let deletion = self.retained.store_will(epoch, &Publication { body: Bytes::new(), ..will.clone() }, true);
+            let deletion =
+                self.retained.store_will(epoch, &Publication { body: Bytes::new(), ..will.clone() }, true, term);
             (index, outcome) = deletion.await.ok()?;
         }
         (!matches!(outcome, Outcome::Stale | Outcome::Gap { .. })).then_some(index)
@@ -179,27 +196,20 @@ async fn in_turn<T>(turn: &Mutex<Turn>, scheduler: &Scheduler, barrier: Barrier<
     let mut turn = turn.lock().await;
     barrier.await;
     if turn.is_over() {
-        scheduler.run(Class::Last, ready(())).await;
+        scheduler.behind_waiting_tasks().await;
     }
     turn.run(work).await
 }
 
-/// Sleeps for [`RECEIPT_PATIENCE`], unless no stream is open to a node whose transient sessions subscribe to the topic. After the
-/// death of a node, all its devices would otherwise wait for a subscriber that was on it too.
-pub(crate) async fn allow_for_receipts(peers: &Peers, topic: &str) {
-    if Name::borrowed(topic).is_ok_and(|name| peers.wanting(&name).iter().all(|(peer, _)| peer.is_linked())) {
-        tokio::time::sleep(RECEIPT_PATIENCE).await;
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use covey_mqtt::scheduler::Class;
     use covey_mqtt::session::Message;
 
     use super::*;
     use crate::turn::TURN;
 
-    fn future_size<'a, F>(_: impl Fn(&'a WillPublisher, &'a str, &'a Will, Fill, NodeEpoch) -> F) -> usize {
+    fn future_size<'a, F>(_: impl Fn(&'a WillPublisher, &'a DueWill, Fill, NodeEpoch) -> F) -> usize {
         size_of::<F>()
     }
 

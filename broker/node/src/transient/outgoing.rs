@@ -2,6 +2,7 @@
 //! order, and kept over a broken stream until the other node's epoch ends.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -184,6 +185,12 @@ impl Outgoing {
     /// Returns whether a message has neither a receipt nor a hint.
     pub(super) fn awaits_receipts(&self) -> bool {
         self.state.lock().unanswered().next().is_some()
+    }
+
+    /// Returns the numbers of those messages. The end is the number of the next message.
+    pub(crate) fn unanswered_numbers(&self) -> Range<u64> {
+        let state = self.state.lock();
+        state.answered + 1..state.number + 1
     }
 
     /// Returns a hint of at most `room` bytes with the oldest of those messages; `None` if there are none. It is empty if the first

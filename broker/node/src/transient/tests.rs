@@ -117,7 +117,7 @@ async fn a_message_that_was_matched_right_before_the_end_of_its_receivers_gets_a
 #[tokio::test(start_paused = true)]
 async fn a_connack_does_not_wait_for_the_receipt_of_a_will_from_a_node_without_a_stream() {
     let Pair { peers, answers, requests: _requests, .. } = Pair::new(2).await;
-    let waits = |topic: &str| allow_for_receipts(&peers, topic).now_or_never().is_none();
+    let waits = |topic: &str| allow_for_receipts(&peers, &[], topic).now_or_never().is_none();
     assert!(waits(TOPIC));
     drop(answers);
     tokio::time::sleep(Duration::from_millis(1)).await;

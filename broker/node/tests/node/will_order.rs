@@ -117,6 +117,26 @@ async fn a_will_reaches_a_distant_subscriber_before_the_next_connection_publishe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_will_behind_a_long_backlog_reaches_its_subscriber_before_the_next_connection_publishes() {
+    const BACKLOG: usize = 20;
+    let cluster = one_shard::cluster(keep_clients).await;
+    let mut watcher = cluster.admit(1, request("watcher", 0)).await;
+    subscribe(&watcher.session, live_state()).await;
+    let _former = cluster.admit(0, device()).await;
+    // Node 2 publishes the will, behind 2 s of other messages.
+    let publisher = cluster.admit(2, request("publisher", 0)).await;
+    cluster.links().throttle(100_000);
+    (0..BACKLOG).for_each(|_| drop(publisher.session.publish(message(STATE, &"x".repeat(10_000)), None)));
+    let device = cluster.admit(0, device()).await;
+    assert_eq!(publish(&device.session, message(STATE, "online")).await, Published::Accepted);
+    let mut last = String::new();
+    for _ in 0..BACKLOG + 2 {
+        last = take(&mut watcher).await;
+    }
+    assert_eq!(last.get(..6), Some("online"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_connection_has_left_on_a_node_without_a_lease_does_not_follow_its_successor() {
     let cluster = one_shard::cluster(keep_clients).await;
     let former = cluster.admit(1, request("device", 600)).await;

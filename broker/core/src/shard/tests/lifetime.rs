@@ -106,3 +106,22 @@ fn expired_messages_are_dropped_only_while_their_session_stays_offline() {
     assert_eq!(shard.state.take_effects().last(), Some(&Effect::Expired(1)));
     assert_eq!(view(&ShardState::restore(shard.rows.clone()).unwrap()), view(&shard.state));
 }
+
+#[test]
+fn a_will_that_is_due_at_the_upgrade_keeps_its_key_and_later_ones_share_keys() {
+    let (mut shard, owner) = with_will(10, 0);
+    let will = shard.state.session_of("c").unwrap().1.profile.will.as_deref().cloned();
+    shard.apply(end(owner, false));
+    shard.apply(Operation::Upgrade { level: crate::shard::GROUPED_WILLS });
+    for connection in 2..=67 {
+        let Operation::Claim(claim) = claim("c", 10, connection) else { unreachable!() };
+        shard.apply(Operation::Claim(Claim { will: will.clone(), ..claim }));
+    }
+    let identity = |(number, _)| {
+        let once = Once::of_will(covey_types::ShardId::new(3), number);
+        format!("{} {}", once.key, once.number)
+    };
+    let all: Vec<_> = shard.state.wills().map(identity).collect();
+    assert_eq!(all[..3], ["w:3:1 1", "w:3:1099511627776 1", "w:3:1099511627776 2"]);
+    assert_eq!(all[64..], ["w:3:1099511627776 64", "w:3:1099511627840 1"]);
+}

@@ -9,6 +9,7 @@ mod members;
 mod serve;
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -258,6 +259,13 @@ impl ShardClient {
         let since = enqueue.publication.expiry.map(|_| Instant::now());
         state.enqueues.insert(number, (Box::new(Kept { enqueue, since }), answer, charges));
         receiver
+    }
+
+    /// Returns the numbers from the oldest message without an outcome to the next message.
+    pub(crate) fn unanswered_numbers(&self) -> Range<u64> {
+        let state = self.state.lock();
+        let next = state.number + 1;
+        state.enqueues.first_key_value().map_or(next, |(oldest, _)| *oldest)..next
     }
 
     /// Sends an operation, and resends it to every new leader until it has an answer. The receiver resolves to an

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use covey_core::meta::Command;
-use covey_core::shard::{Publication, Will};
+use covey_core::shard::Publication;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use crate::publish::Reading;
+use crate::publish::{DueWill, Reading};
 
 /// Callbacks of a leader into the node.
 pub(crate) trait LeaderContext: Send + Sync + 'static {
@@ -24,9 +24,9 @@ pub(crate) trait LeaderContext: Send + Sync + 'static {
     fn retained_index(&self) -> BoxFuture<'static, u64>;
     /// Returns whether a later write has replaced or deleted the retained message of a live copy. This node must have applied `index`.
     fn is_replaced(&self, topic: &str, index: u64, body: &[u8]) -> bool;
-    /// Publishes a will, retrying; returns when every shard and peer that it matched has answered. Receivers deduplicate
-    /// by `key`. `routed` is dropped once the will is stored and on its way to them, or discarded.
-    fn publish_will(&self, key: Box<str>, will: Will, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()>;
+    /// Publishes a will, retrying; returns when every shard and peer that it matched has answered.
+    /// `routed` is dropped once the will is stored and on its way to them, or discarded.
+    fn publish_will(&self, due: DueWill, routed: oneshot::Sender<()>) -> BoxFuture<'static, ()>;
     /// Asks the shard of the client's session whether it has the subscription; `None` if that is not known.
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>>;
     /// Returns whether a further durable session may be opened for a user who has this many in the shard.

@@ -23,7 +23,7 @@ use crate::state::ShardReplica;
 /// Bytes up to which a will is admitted although larger ones have filled their half of the limit.
 const SMALL_WILL_BYTES: u64 = 1024 + Will::FIXED_BYTES;
 
-/// Most bytes of the exactly-once keys of wills in one shard, and of those of QoS 2 publishers: about 50,000 each.
+/// Most bytes of the exactly-once keys of wills in one shard, and of those of QoS 2 publishers: about 50,000 publishers, and at least as many wills.
 const MAX_KEY_BYTES: u64 = 16 << 20;
 
 /// Memory of a node for the state of its shards.

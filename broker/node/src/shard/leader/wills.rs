@@ -1,8 +1,8 @@
 //! Wills that the leader publishes, and the CONNACKs that wait for them.
 //!
 //! A device leaves "offline" as its retained will and publishes "online" to the same topic after each CONNACK. So a claim is
-//! answered only when the earlier wills with the topic of its own are stored and routed. It waits only
-//! briefly for their receivers, which may be on a node that has died.
+//! answered only when the earlier wills with the topic of its own are stored and routed. It waits for
+//! their receivers only while those answer, since they may be on a node that has died.
 //!
 //! A will that is being published takes much more memory than one that is due, so only a window of them is published at a time.
 
@@ -10,17 +10,19 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasher as _;
 
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{Operation, Outcome, Will};
+use covey_core::shard::{Once, Operation, Outcome, Will};
 use covey_mqtt::budget::Budget;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::batch::Waiter;
 use super::delivery::Output;
 use super::{Leader, Term, send_all};
+use crate::publish::DueWill;
 use crate::session::CLAIM_TIMEOUT;
 use crate::shard::wire::FromShard;
 
@@ -55,6 +57,8 @@ pub(super) struct Wills {
     topics: HashMap<TopicKey, Topic>,
     /// Counts the wills that are being published.
     window: Budget,
+    /// Tells the writes of these wills that the term has ended.
+    term: DropGuard,
     progress: FuturesUnordered<BoxFuture<'static, Progress>>,
 }
 
@@ -83,8 +87,10 @@ impl Leader {
         }
         let (state, wills) = (self.replica.state.lock(), &mut term.wills);
         state.wills_after(wills.noted).for_each(|(number, will)| wills.note(number, &will.topic));
+        let term = wills.term.token().clone();
         wills.begin(state.wills_after(wills.begun), |number, will, routed| {
-            self.context.publish_will(format!("w:{}:{number}", self.shard).into(), will.clone(), routed)
+            let once = Once::of_will(self.shard, number);
+            self.context.publish_will(DueWill { will: will.clone(), once, term: term.clone() }, routed)
         });
     }
 
@@ -121,6 +127,7 @@ impl Wills {
             waiting,
             topics,
             window: Budget::new(usize::try_from(window).unwrap_or(usize::MAX)),
+            term: CancellationToken::new().drop_guard(),
             progress,
         }
     }

@@ -5,16 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use covey_core::meta::Answer;
-use covey_core::shard::{
-    Claim, Entry, Limits, Operation, Options, Outcome, Publication, Subscription, WantRetained, Will,
-};
+use covey_core::shard::{Claim, Entry, Limits, Operation, Options, Outcome, Publication, Subscription, WantRetained};
 use covey_types::{ConnectionId, NodeEpoch, NodeId};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::publish::Reading;
+use crate::publish::{DueWill, Reading};
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -87,7 +85,7 @@ impl LeaderContext for Fake {
         false
     }
 
-    fn publish_will(&self, _key: Box<str>, _will: Will, _routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
+    fn publish_will(&self, _due: DueWill, _routed: oneshot::Sender<()>) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
 
