@@ -6,7 +6,7 @@ use std::sync::Arc;
 use covey_contract::proto::admin_server::AdminServer;
 use covey_contract::proto::{self, admin_server::Admin};
 use covey_log::space::Space;
-use covey_node::{DurableTotals, Membership, Node, ResizeError};
+use covey_node::{Membership, Node, ResizeError};
 use covey_rpc::MAX_MESSAGE;
 use covey_types::{GroupId, NodeId};
 use tonic::{Request, Response, Status};
@@ -56,7 +56,6 @@ impl AdminService {
         let failing_checks = self.backend.failing_checks();
         let space = self.backend.space();
         let meta_leader = node.leader_of(GroupId::META);
-        let totals = DurableTotals::default().read(node);
         let behind = node.voters_behind();
         proto::StatusReply {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -70,7 +69,7 @@ impl AdminService {
             draining: self.backend.is_draining(),
             access: Some(self.backend.access()),
             connections: node.sessions_here() as u64,
-            sessions: (totals.online + totals.offline) as u64,
+            sessions: node.durable_sessions() as u64,
             retained: node.retained_size().0 as u64,
             storage_free_bytes: space.as_ref().map_or(0, |space| space.free),
             storage_capacity_bytes: space.as_ref().map_or(0, |space| space.capacity),

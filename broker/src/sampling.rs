@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_log::segment::Log;
-use covey_node::{DurableTotals, MemoryKind, MemoryUse, Node};
+use covey_node::{DurableTotals, Durables, MemoryKind, MemoryUse, Node};
 use covey_peer::Tls;
 use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId};
+use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use crate::client_port::ClientPort;
@@ -32,45 +33,66 @@ pub(crate) struct Sampling {
 impl Sampling {
     /// Runs until shutdown.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
-        let (mut groups, mut durables) = (GroupSeries::default(), DurableTotals::default());
         let limits = &self.node.config().mqtt;
         self.metrics.clients.limit.set(i64::from(limits.max_connections));
         self.metrics.messages.retained_bytes_limit.set(gauge_value(limits.max_retained_bytes));
         self.metrics.messages.buffered_bytes_limit.set(gauge_value(limits.max_buffered_bytes));
-        loop {
-            self.read(&mut groups, &mut durables);
-            if shutdown.run_until_cancelled(sleep_period(SAMPLE)).await.is_none() {
-                return;
+        let (mut groups, mut durables) = (GroupSeries::default(), DurableTotals::default());
+        // On a busy node the pass over all sessions takes long, and the other gauges must not wait for it.
+        let sessions = async {
+            loop {
+                self.read_durables(&mut durables).await;
+                sleep_period(SAMPLE).await;
             }
+        };
+        let others = async {
+            loop {
+                self.read(&mut groups);
+                sleep_period(SAMPLE).await;
+            }
+        };
+        tokio::select! {
+            () = sessions => {}
+            () = others => {}
+            () = shutdown.cancelled() => {}
         }
     }
 
-    /// Samples all gauges.
-    fn read(&self, groups: &mut GroupSeries, durables: &mut DurableTotals) {
+    /// Samples the gauges of durable sessions. Other tasks run between the steps.
+    async fn read_durables(&self, durables: &mut DurableTotals) {
+        let mut durable = Durables::default();
+        for so_far in durables.steps(&self.node) {
+            durable = so_far;
+            yield_now().await;
+        }
+        let Metrics { sessions, messages, subscribers, .. } = &*self.metrics;
+        sessions.sessions.get(SessionState::Online).get(SessionKind::Durable).set(gauge_value(durable.online));
+        sessions.sessions.get(SessionState::Offline).get(SessionKind::Durable).set(gauge_value(durable.offline));
+        sessions.subscriptions.set(gauge_value(durable.subscriptions));
+        messages.queued.set(gauge_value(durable.queued));
+        messages.queued_bytes.set(gauge_value(durable.queued_bytes));
+        subscribers.fill_ratio_max.set(durable.fill_ratio_max);
+        subscribers.slow.set(gauge_value(durable.slow));
+    }
+
+    /// Samples all other gauges.
+    fn read(&self, groups: &mut GroupSeries) {
         groups.read(&self.node, &self.metrics);
         let (heard, members) = self.node.members_heard();
         self.metrics.cluster.members_alive.set(gauge_value(heard));
         self.metrics.cluster.members_configured.set(gauge_value(members));
         self.metrics.cluster.shards_unreachable.set(gauge_value(self.node.unreachable_shards()));
-        let durable = durables.read(&self.node);
         let sessions = &self.metrics.sessions;
-        sessions.sessions.get(SessionState::Online).get(SessionKind::Durable).set(gauge_value(durable.online));
-        sessions.sessions.get(SessionState::Offline).get(SessionKind::Durable).set(gauge_value(durable.offline));
         let transient = self.node.transient_sessions();
         sessions.sessions.get(SessionState::Online).get(SessionKind::Transient).set(gauge_value(transient));
-        sessions.subscriptions.set(gauge_value(durable.subscriptions));
         for &kind in MemoryKind::ALL {
             let MemoryUse { used, limit } = MemoryUse::read(&self.node, kind);
             sessions.memory_bytes.get(kind).set(gauge_value(used));
             sessions.memory_bytes_limit.get(kind).set(gauge_value(limit));
         }
         let messages = &self.metrics.messages;
-        messages.queued.set(gauge_value(durable.queued));
-        messages.queued_bytes.set(gauge_value(durable.queued_bytes));
         messages.buffered_bytes.set(gauge_value(self.node.buffered_bytes()));
         messages.publish_stalled.set(gauge_value(self.node.stalled_publishes()));
-        self.metrics.subscribers.fill_ratio_max.set(durable.fill_ratio_max);
-        self.metrics.subscribers.slow.set(gauge_value(durable.slow));
         let (retained, bytes) = self.node.retained_size();
         messages.retained.set(gauge_value(retained));
         messages.retained_bytes.set(gauge_value(bytes));

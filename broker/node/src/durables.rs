@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use covey_core::shard::{Inbox, Limits, Session};
+use covey_core::shard::{Inbox, Limits, Session, SessionId, ShardState};
 use covey_types::{GroupId, ShardId};
 
 use crate::clock;
@@ -12,6 +12,8 @@ use crate::node::Node;
 
 /// Time after which a connected client that has not acknowledged a message counts as slow.
 const SLOW_AFTER: Duration = Duration::from_secs(30);
+/// Most sessions and shares of one step, which then takes about 0.1 ms.
+const INBOXES_PER_STEP: usize = 256;
 
 /// Totals of durable sessions and shared subscriptions.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -40,23 +42,25 @@ pub struct DurableTotals {
 }
 
 impl DurableTotals {
-    /// Returns the totals of the shards that this node leads. Takes each shard's lock for a pass over its sessions.
-    pub fn read(&mut self, node: &Node) -> Durables {
-        let mut totals = Durables::default();
+    /// Reads the shards that this node leads. Each step locks one shard for a part of its sessions, and returns the totals so far.
+    /// Sessions can change between two steps, and none is counted twice.
+    pub fn steps<'a>(&mut self, node: &'a Node) -> impl Iterator<Item = Durables> + use<'a> {
+        let mut led = Vec::new();
         for (replica, shard) in node.replicas.iter().zip(node.shard_ids()) {
-            if !node.leads(GroupId::shard(shard)) {
+            if node.leads(GroupId::shard(shard)) {
+                let newest = replica.state.lock().newest_body();
+                led.push((replica, self.marks.entry(shard).or_default().note(clock::now(), newest)));
+            } else {
                 self.marks.remove(&shard);
-                continue;
             }
-            let state = replica.state.lock();
-            let old = self.marks.entry(shard).or_default().note(clock::now(), state.newest_body());
-            state
-                .sessions()
-                .filter(|(_, session)| session.profile.durable)
-                .for_each(|(_, session)| totals.add(session, old));
-            state.shares().for_each(|(_, share)| totals.add_inbox(&share.inbox, share.limits()));
         }
-        totals
+        let (mut totals, mut after) = (Durables::default(), 0);
+        std::iter::from_fn(move || {
+            let (replica, old) = led.last()?;
+            after = totals.add_part(&replica.state.lock(), after, *old).unwrap_or_default();
+            led.pop_if(|_| after == 0);
+            Some(totals)
+        })
     }
 }
 
@@ -78,6 +82,19 @@ impl Marks {
 }
 
 impl Durables {
+    /// Adds the next sessions and shares behind number `after`. Returns the last one, or `None` at the end of the shard.
+    fn add_part(&mut self, state: &ShardState, after: SessionId, old: Option<u64>) -> Option<SessionId> {
+        let ids = state.inboxes_after(after, INBOXES_PER_STEP);
+        for id in &ids {
+            if let Some(session) = state.session(*id).filter(|session| session.profile.durable) {
+                self.add(session, old);
+            } else if let Some(share) = state.share(*id) {
+                self.add_inbox(&share.inbox, share.limits());
+            }
+        }
+        ids.get(INBOXES_PER_STEP - 1).copied()
+    }
+
     /// Adds a session. `old` is the newest message that counts as old.
     fn add(&mut self, session: &Session, old: Option<u64>) {
         let (profile, inbox) = (&session.profile, &session.inbox);

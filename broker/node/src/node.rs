@@ -132,6 +132,12 @@ impl Node {
         self.router.sessions.transient()
     }
 
+    /// Returns the number of durable sessions in the shards that this node leads.
+    pub fn durable_sessions(&self) -> usize {
+        let led = self.replicas.iter().zip(self.shard_ids()).filter(|(_, shard)| self.leads(GroupId::shard(*shard)));
+        led.map(|(replica, _)| replica.state.lock().durable_sessions()).sum()
+    }
+
     /// Returns the number of members that this node hears, itself included, and the number of members of the cluster.
     pub fn members_heard(&self) -> (usize, usize) {
         let members = self.meta.state.read().present_members().count();

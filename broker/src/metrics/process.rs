@@ -116,8 +116,10 @@ pub(super) fn kilobytes(text: &str, key: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
+/// From Linux 6.2 on, the size of the directory is the number of its entries. Listing them takes time for each socket.
 fn open_fds() -> u64 {
-    fs::read_dir("/proc/self/fd").map_or(0, |fds| u64::try_from(fds.count()).unwrap_or(0))
+    let size = fs::metadata("/proc/self/fd").map_or(0, |directory| directory.len());
+    if size > 0 { size } else { fs::read_dir("/proc/self/fd").map_or(0, |fds| fds.count() as u64) }
 }
 
 fn start_time() -> Option<f64> {

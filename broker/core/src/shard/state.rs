@@ -279,7 +279,7 @@ impl ShardState {
     pub(super) fn insert_session(&mut self, id: SessionId, session: Session) {
         let profile = &session.profile;
         if profile.durable {
-            self.users.update(&profile.principal, |usage| usage.durable_sessions += 1);
+            self.users.add_durable_session(&profile.principal);
         }
         self.subscription_bytes += profile.subscriptions.keys().map(|filter| subscription_bytes(filter)).sum::<u64>();
         self.will_bytes += profile.will.as_deref().map_or(0, Will::bytes);
@@ -300,7 +300,7 @@ impl ShardState {
         self.clients.remove(&session.profile.client);
         self.clients.shrink_if_sparse();
         if session.profile.durable {
-            self.users.update(&session.profile.principal, |usage| usage.durable_sessions -= 1);
+            self.users.remove_durable_session(&session.profile.principal);
         }
         if !session.inbox.is_empty() {
             self.users.update_bytes(&session.profile.principal, |bytes| bytes - session.inbox.bytes());

@@ -46,9 +46,9 @@ impl ShardState {
         self.timers.by_time.range(..=(now, SessionId::MAX)).map(|(_, id)| *id)
     }
 
-    /// Returns the offline sessions in the order of their numbers.
-    pub fn offline_sessions(&self) -> impl Iterator<Item = (SessionId, &Session)> {
-        self.timers.by_session.keys().filter_map(|id| Some((*id, self.session(*id)?)))
+    /// Returns whether a session is offline.
+    pub fn has_offline_session(&self) -> bool {
+        !self.timers.by_session.is_empty()
     }
 
     /// Returns whether an offline session has a will.

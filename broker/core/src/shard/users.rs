@@ -23,6 +23,8 @@ pub(super) struct Users {
     pub(super) usage: HashMap<Box<str>, Usage>,
     /// Most queued bytes of each user; `None` for any number. Value of row `x`.
     quota: Option<u64>,
+    /// Number of the durable sessions of all users.
+    durable_sessions: usize,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,7 +38,17 @@ impl Users {
         self.usage.get(user).copied().unwrap_or_default()
     }
 
-    pub(super) fn update(&mut self, user: &str, change: impl FnOnce(&mut Usage)) {
+    pub(super) fn add_durable_session(&mut self, user: &str) {
+        self.durable_sessions += 1;
+        self.update(user, |usage| usage.durable_sessions += 1);
+    }
+
+    pub(super) fn remove_durable_session(&mut self, user: &str) {
+        self.durable_sessions -= 1;
+        self.update(user, |usage| usage.durable_sessions -= 1);
+    }
+
+    fn update(&mut self, user: &str, change: impl FnOnce(&mut Usage)) {
         let usage = match self.usage.get_mut(user) {
             Some(usage) => usage,
             None => self.usage.entry(user.into()).or_default(),
@@ -93,6 +105,11 @@ impl QuotaUse {
 }
 
 impl ShardState {
+    /// Returns the number of durable sessions.
+    pub fn durable_sessions(&self) -> usize {
+        self.users.durable_sessions
+    }
+
     /// Returns the number of durable sessions of a user.
     pub fn durable_sessions_of(&self, user: &str) -> usize {
         self.users.get(user).durable_sessions

@@ -59,6 +59,20 @@ impl ShardState {
         self.sessions.len()
     }
 
+    /// Returns the highest number that a session or a share has had; 0 before the first.
+    pub fn newest_inbox(&self) -> SessionId {
+        self.header.last_session
+    }
+
+    /// Returns the lowest numbers above `after` of sessions and shares, at most `count`, in ascending order.
+    pub fn inboxes_after(&self, after: SessionId, count: usize) -> Vec<SessionId> {
+        let sessions = self.sessions.range(after + 1..).map(|(id, _)| *id).take(count);
+        let mut ids: Vec<_> = sessions.chain(self.shares.range(after + 1..).map(|(id, _)| *id).take(count)).collect();
+        ids.sort_unstable();
+        ids.truncate(count);
+        ids
+    }
+
     /// Returns the share with that number.
     pub fn share(&self, id: ShareId) -> Option<&Share> {
         self.shares.get(&id)

@@ -219,6 +219,7 @@ impl NodeSessions {
             client: client.clone(),
             principal: request.principal.clone(),
             is_in_document: request.access_revision.is_some(),
+            is_durable: claimed.durable,
             owner: claimed.owner,
             epoch,
             connection,

@@ -34,6 +34,8 @@ pub(super) struct LocalSession {
     pub(super) principal: Arc<str>,
     /// True if the user is in the access document.
     pub(super) is_in_document: bool,
+    /// Tells the variant of `state` without its lock.
+    pub(super) is_durable: bool,
     /// Owner epoch from the claim.
     pub(super) owner: OwnerEpoch,
     /// Node epoch under which the claim was made.
@@ -78,11 +80,6 @@ pub(super) enum SessionState {
 }
 
 impl LocalSession {
-    /// Returns whether the session is durable.
-    pub(super) fn is_durable(&self) -> bool {
-        matches!(&*self.state.lock(), SessionState::Durable(_))
-    }
-
     /// Locks the shares of the connection.
     pub(super) fn shares(&self) -> MutexGuard<'_, Shares> {
         let new = || Shares::new(&self.client, self.receive_maximum, self.owner, self.backlog.records());

@@ -103,7 +103,7 @@ impl NodeSession {
         }
         // Resent until it is answered, also if nobody waits for that.
         let committed = self.shard().call(Operation::End(end));
-        (has_will || local.is_durable()).then(|| {
+        (has_will || local.is_durable).then(|| {
             let (committed, finished) = (committed.map(drop).shared(), self.queue.lock().finished());
             // A client may close without waiting. If the node stopped first, its will would be published and its expiry forgotten.
             if has_will || expiry.is_some() {
@@ -226,7 +226,7 @@ impl Session for NodeSession {
             wanted.qos = wanted.qos.min(QoS::AtLeastOnce);
             self.local.shares().request(&wanted.filter);
         }
-        let codes = if self.local.is_durable() {
+        let codes = if self.local.is_durable {
             self.subscribe_durable(&subscriptions)
         } else {
             self.subscribe_transient(&subscriptions)
@@ -268,7 +268,7 @@ impl Session for NodeSession {
     }
 
     fn is_congested(&self) -> bool {
-        self.context.request_window.is_exceeded() && self.local.is_durable()
+        self.context.request_window.is_exceeded() && self.local.is_durable
     }
 
     fn revoke(&self, filters: Vec<MqttStr>) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {

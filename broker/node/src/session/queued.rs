@@ -430,7 +430,7 @@ impl NodeSession {
         }
         self.context.observer.dropped_outdated();
         // The next connection may repeat it, and the publishes behind it must not overtake that copy.
-        let may_be_repeated = publication.qos > QoS::AtMostOnce && self.local.is_durable();
+        let may_be_repeated = publication.qos > QoS::AtMostOnce && self.local.is_durable;
         (!may_be_repeated).then_some(Err(Routed::Fenced))
     }
 

@@ -56,6 +56,35 @@ struct Sessions {
     clients: HashMap<Box<str>, Arc<LocalSession>>,
     /// By connection; includes those that are being taken over.
     connections: BTreeMap<ConnectionId, Arc<LocalSession>>,
+    /// Number of the `connections` with a transient session.
+    transient: usize,
+    /// Number of the `connections` of each user of the access document that has some.
+    by_user: BTreeMap<Arc<str>, u32>,
+}
+
+impl Sessions {
+    fn add_connection(&mut self, session: Arc<LocalSession>) {
+        self.transient += usize::from(!session.is_durable);
+        if session.is_in_document {
+            *self.by_user.entry(session.principal.clone()).or_default() += 1;
+        }
+        self.connections.insert(session.connection, session);
+    }
+
+    /// Returns `false` if the connection was removed before.
+    fn remove_connection(&mut self, session: &LocalSession) -> bool {
+        if self.connections.remove(&session.connection).is_none() {
+            return false;
+        }
+        self.transient -= usize::from(!session.is_durable);
+        if let Some(count) = self.by_user.get_mut(&session.principal).filter(|_| session.is_in_document) {
+            *count -= 1;
+            if *count == 0 {
+                self.by_user.remove(&session.principal);
+            }
+        }
+        true
+    }
 }
 
 /// The retained message of which a message is the live copy.
@@ -117,7 +146,7 @@ impl Registry {
     pub(super) fn insert(&self, session: Arc<LocalSession>) {
         let loser = {
             let mut sessions = self.sessions.lock();
-            sessions.connections.insert(session.connection, session.clone());
+            sessions.add_connection(session.clone());
             match sessions.clients.get(&session.client) {
                 Some(known) if known.owner > session.owner => Some(session),
                 _ => sessions.clients.insert(session.client.clone(), session),
@@ -131,7 +160,7 @@ impl Registry {
     /// Begins the removal of a session whose connection ends. The next CONNECT of its client still [finds it](Self::backlog_of).
     /// Returns `false` if it was already removed.
     pub(super) fn begin_removal(&self, session: &LocalSession) -> bool {
-        self.sessions.lock().connections.remove(&session.connection).is_some()
+        self.sessions.lock().remove_connection(session)
     }
 
     /// Removes a session, unless that was done before.
@@ -142,7 +171,7 @@ impl Registry {
                 sessions.clients.remove(&session.client);
                 sessions.clients.shrink_if_sparse();
             }
-            sessions.connections.remove(&session.connection);
+            sessions.remove_connection(session);
         }
         if let SessionState::Transient(transient) = &mut *session.state.lock() {
             transient.forget(&self.filters);
@@ -166,16 +195,12 @@ impl Registry {
 
     /// Returns the number of transient sessions.
     pub(crate) fn transient(&self) -> usize {
-        self.sessions.lock().connections.values().filter(|session| !session.is_durable()).count()
+        self.sessions.lock().transient
     }
 
     /// Returns the number of sessions per user of the access document. Other sources can have a user for each connection.
     pub(crate) fn by_user(&self) -> HashMap<String, u32> {
-        let mut users = HashMap::new();
-        for session in self.sessions.lock().connections.values().filter(|session| session.is_in_document) {
-            *users.entry(session.principal.to_string()).or_default() += 1;
-        }
-        users
+        self.sessions.lock().by_user.iter().map(|(user, count)| (user.to_string(), *count)).collect()
     }
 
     /// Asks the connections of a user for their subscriptions.

@@ -62,7 +62,7 @@ impl NodeSession {
         request: impl Future<Output = Vec<ReasonCode>> + Send + 'static,
     ) -> BoxFuture<'static, Vec<ReasonCode>> {
         let request = request.boxed();
-        if !self.local.is_durable() {
+        if !self.local.is_durable {
             return request;
         }
         let session = self.clone();

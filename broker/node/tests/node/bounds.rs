@@ -68,7 +68,9 @@ async fn a_shard_without_a_majority_holds_one_window_of_joins_however_often_memb
     assert_eq!(last.session.publish(message("t", "a"), None).await, Published::Accepted);
     // Each share has the message.
     let running = (0..5).filter(|ordinal| *ordinal != stopped[1]);
-    let joined: usize = running.map(|ordinal| DurableTotals::default().read(cluster.node(ordinal)).queued).sum();
+    let joined: usize = running
+        .map(|ordinal| DurableTotals::default().steps(cluster.node(ordinal)).last().unwrap_or_default().queued)
+        .sum();
     assert_eq!(joined, (8 << 20) / 60_256 + 2);
 }
 

@@ -8,6 +8,7 @@ mod busy;
 mod client;
 mod failover;
 mod fairness;
+mod fleet;
 mod flow;
 mod formation;
 mod full_queue;

@@ -103,7 +103,7 @@ pub(crate) async fn withhold_receipts(cluster: &TestCluster, from: usize, to: us
 /// Returns what the leader of the shard has applied; `None` while no running node leads it.
 pub(crate) fn totals(cluster: &TestCluster) -> Option<Durables> {
     let leader = cluster.nodes.iter().flatten().find(|running| running.node.leads(SHARD))?;
-    Some(DurableTotals::default().read(&leader.node))
+    DurableTotals::default().steps(&leader.node).last()
 }
 
 /// Waits until all queues together hold this many messages.

@@ -51,7 +51,7 @@ fn leftovers(node: &Node) -> Vec<String> {
     let amounts = memory.into_iter().chain(others.map(|(name, amount)| (name.into(), amount as u64)));
     let mut left: Vec<_> =
         amounts.filter(|(_, amount)| *amount > 0).map(|(name, amount)| format!("{amount} {name}")).collect();
-    let durables = DurableTotals::default().read(node);
+    let durables = DurableTotals::default().steps(node).last().unwrap_or_default();
     left.extend((durables != Durables::default()).then(|| format!("{durables:?}")));
     left
 }

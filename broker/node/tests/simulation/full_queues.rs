@@ -93,7 +93,7 @@ fn refused_without_elections(world: &mut World, probe: impl Fn(&mut World)) -> u
 /// Runs until the clients have their answers and all queues are empty.
 fn drain(world: &mut World) {
     world.calm_down();
-    let is_empty = |node: &Node| DurableTotals::default().read(node).queued == 0;
+    let is_empty = |node: &Node| DurableTotals::default().steps(node).last().unwrap_or_default().queued == 0;
     world.run_until("all queues are empty", |world| world.is_whole() && world.nodes().all(is_empty));
 }
 

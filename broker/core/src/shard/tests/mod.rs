@@ -452,7 +452,9 @@ proptest! {
             shard.apply(operation);
             for state in [&shard.state, &ShardState::restore(shard.rows.clone()).unwrap()] {
                 let offline: Vec<_> = state.sessions().filter(|(_, session)| session.profile.holder.is_none()).collect();
-                prop_assert!(state.offline_sessions().map(|(id, _)| id).eq(offline.iter().map(|(id, _)| *id)));
+                prop_assert_eq!(state.has_offline_session(), !offline.is_empty());
+                let durable = state.sessions().filter(|(_, session)| session.profile.durable);
+                prop_assert_eq!(state.durable_sessions(), durable.count());
                 prop_assert_eq!(state.has_delayed_will(), offline.iter().any(|(_, session)| session.profile.will.is_some()));
                 for now in [0, 999, 1000, 3000, 1_000_000].map(|later| shard.time + later) {
                     let due = offline.iter().filter(|(_, session)| session.is_expired(now) || session.is_will_due(now));

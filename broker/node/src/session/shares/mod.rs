@@ -294,7 +294,7 @@ impl SessionContext {
         for share in joined.into_keys() {
             let shard = self.shard_client_of(&share);
             shard.close_member(&share, &local.client, local.owner);
-            if !local.is_durable() {
+            if !local.is_durable {
                 // Resent until it is answered; the answer is not needed.
                 drop(shard.call(Operation::Leave { share, client: local.client.clone(), owner: local.owner }));
             }
@@ -380,7 +380,7 @@ impl NodeSession {
             share: share.clone(),
             client: local.client.clone(),
             owner: local.owner,
-            bound_to: (!local.is_durable()).then_some((self.context.node, local.epoch)),
+            bound_to: (!local.is_durable).then_some((self.context.node, local.epoch)),
             options: options(wanted),
             limits: self.context.limits(),
         };
@@ -402,7 +402,7 @@ impl NodeSession {
     /// Removes the subscription of a durable session that the share has refused, unless a later SUBSCRIBE asks for it. That one has
     /// reached the session's shard already, and without the subscription the share would dismiss the member.
     fn remove_refused(&self, share: &MqttStr) -> Option<BoxFuture<'static, Vec<bool>>> {
-        let is_durable = self.local.is_durable();
+        let is_durable = self.local.is_durable;
         // Locked until the operation is sent, so that it precedes the next SUBSCRIBE and the end of the connection.
         let shares = self.local.shares();
         (is_durable && !shares.is_closed && !shares.requested.contains_key(share))

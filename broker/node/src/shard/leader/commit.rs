@@ -112,6 +112,7 @@ impl Leader {
                         term.shares.touch(id);
                         output.extend(term.deliveries.pump(id, &state));
                         self.wake_readings(term, &state, id);
+                        term.expiry.note(id, &state, &term.shares);
                     }
                     Effect::Route(filter) => term.routes.touch(filter, &state),
                     Effect::Lost { id, client, owner, holder } => {
@@ -119,6 +120,7 @@ impl Leader {
                         term.routes.close(owner);
                         term.readings.close(&client, owner);
                         term.held.close(id, owner);
+                        term.expiry.note(id, &state, &term.shares);
                         let links =
                             term.links.iter().filter(|(_, state)| state.node == Some((holder.node, holder.epoch)));
                         output

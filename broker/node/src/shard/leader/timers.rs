@@ -73,7 +73,7 @@ fn push_slice(batch: &mut Batch, mut slice: Vec<Operation>) {
 fn is_time_due(state: &ShardState, now: u64) -> bool {
     let idle = now.saturating_sub(state.time());
     if idle >= EXPIRY_TIME_STEP {
-        return state.index_bytes() > 0 || state.offline_sessions().next().is_some();
+        return state.index_bytes() > 0 || state.has_offline_session();
     }
     idle >= WILL_TIME_STEP && state.has_delayed_will()
 }
