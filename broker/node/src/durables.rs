@@ -57,6 +57,7 @@ impl DurableTotals {
         let (mut totals, mut after) = (Durables::default(), 0);
         std::iter::from_fn(move || {
             let (replica, old) = led.last()?;
+            // At the end of a shard the cursor returns to 0, for the next one.
             after = totals.add_part(&replica.state.lock(), after, *old).unwrap_or_default();
             led.pop_if(|_| after == 0);
             Some(totals)

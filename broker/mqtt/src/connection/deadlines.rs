@@ -42,8 +42,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         deadlines.into_iter().flatten().min().unwrap_or_else(|| Instant::now() + NO_DEADLINE)
     }
 
-    /// Ends the connection if a deadline has passed. On a busy node the task may have waited for its turn all that time, so it first does
-    /// what has become possible meanwhile.
+    /// Ends the connection if a deadline has passed. On a busy node the task may have waited for its turn all that time, so it
+    /// handles pending replies, writes and reads before it decides.
     pub(super) async fn on_timer<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
         let now = Instant::now();
         let over = |since: Option<Instant>, bound: Duration| since.is_some_and(|since| now >= since + bound);

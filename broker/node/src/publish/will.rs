@@ -53,7 +53,7 @@ impl WillAuthor<'_> {
 #[derive(Debug)]
 pub(crate) struct DueWill {
     pub(crate) will: Will,
-    /// Receivers deduplicate by it.
+    /// Exactly-once key and number, by which receivers recognise a repetition.
     pub(crate) once: Once,
     /// Cancelled when the term of that leader ends.
     pub(crate) term: CancellationToken,

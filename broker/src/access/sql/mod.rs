@@ -128,9 +128,9 @@ impl Sql {
 
     /// Makes the query and the work of a login with an unknown name: no user has an empty one.
     async fn refuse(&self, client: Client<'_>) {
-        let nobody = Client { username: "", ..client };
-        if urgent(self.find_for_login(&nobody)).await.is_ok() {
-            self.context.passwords.compare(&nobody, &[], &self.work(&[])).await.ok();
+        let unnamed = Client { username: "", ..client };
+        if urgent(self.find_for_login(&unnamed)).await.is_ok() {
+            self.context.passwords.compare(&unnamed, &[], &self.work(&[])).await.ok();
         }
     }
 

@@ -125,14 +125,14 @@ pub(super) fn drop_from_share(share: ShareId, sequences: Vec<InboxSeq>) -> Opera
     Operation::AcknowledgeShared { share, client: Box::default(), sequences }
 }
 
-/// What a turn reads, and what is left of its budget.
+/// The inputs of one turn of the search, and its remaining budget.
 struct Turn<'a> {
     state: &'a ShardState,
     loaded: &'a Loaded,
     sent: &'a SentMessages,
     now: u64,
     budget: usize,
-    /// What the large messages of the present inbox have cost beyond their part of the budget.
+    /// Cost of the large messages of the present inbox that exceeded their part of the budget.
     overdrawn: usize,
     /// Collects the bodies that are not in memory; `None` once they were loaded.
     load: Option<&'a mut Load>,
