@@ -9,7 +9,7 @@ use covey_node::{DurableTotals, Durables, MemoryKind, MemoryUse, Node};
 use covey_peer::Tls;
 use covey_supervise::sleep_period;
 use covey_types::{GroupId, NodeId};
-use tokio::task::yield_now;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::client_port::ClientPort;
@@ -17,6 +17,9 @@ use crate::metrics::{Label as _, Metrics, SessionKind, SessionState, gauge_value
 
 /// Interval of sampling.
 const SAMPLE: Duration = Duration::from_secs(2);
+/// Pause between two steps of the pass over all durable sessions. A process that only yields stays runnable for the whole pass, and the
+/// kernel then makes it wait for a time slice of each other busy process on its core.
+const STEP_PAUSE: Duration = Duration::from_millis(1);
 
 /// Sources of the gauges, and where they are written.
 pub(crate) struct Sampling {
@@ -58,12 +61,12 @@ impl Sampling {
         }
     }
 
-    /// Samples the gauges of durable sessions. Other tasks run between the steps.
+    /// Samples the gauges of durable sessions, with a pause after each step.
     async fn read_durables(&self, durables: &mut DurableTotals) {
         let mut durable = Durables::default();
         for so_far in durables.steps(&self.node) {
             durable = so_far;
-            yield_now().await;
+            sleep(STEP_PAUSE).await;
         }
         let Metrics { sessions, messages, subscribers, .. } = &*self.metrics;
         sessions.sessions.get(SessionState::Online).get(SessionKind::Durable).set(gauge_value(durable.online));
