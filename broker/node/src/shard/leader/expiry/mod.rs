@@ -142,12 +142,18 @@ impl Expiry {
     /// Schedules an inbox if it needs room and has messages that were not looked at.
     pub(super) fn note(&mut self, id: SessionId, state: &ShardState, shares: &Shares) {
         let Some(offline) = self.needing_room(id, state, shares) else { return };
-        let (now, known) =
-            (state.time().max(self.now), self.passes.get(&id).filter(|(pass, _)| pass.owner == offline.owner()));
-        match known {
-            Some((pass, (time, _))) if *time <= now || pass.is_complete(offline) => {}
-            _ => self.put(id, known.map_or_else(|| Pass::new(offline.owner()), |(pass, _)| *pass), now),
+        let now = state.time().max(self.now);
+        match self.pass_of(id, offline) {
+            Some((pass, time)) if time <= now || pass.is_complete(offline) => {}
+            Some((pass, _)) => self.put(id, pass, now),
+            None => self.put(id, Pass::new(offline.owner()), now),
         }
+    }
+
+    /// Returns the pass through an inbox and the time for which it is scheduled; `None` if there is none, or the client has been back since.
+    fn pass_of(&self, id: SessionId, offline: Offline<'_>) -> Option<(Pass, u64)> {
+        let (pass, (time, _)) = *self.passes.get(&id)?;
+        (pass.owner == offline.owner()).then_some((pass, time))
     }
 
     /// Schedules an inbox for a shard time, behind the others with that time.
@@ -158,10 +164,10 @@ impl Expiry {
         self.schedule.insert((time, self.ticket), id);
     }
 
-    fn forget(&mut self, id: SessionId) -> Option<Pass> {
-        let (pass, place) = self.passes.remove(&id)?;
-        self.schedule.remove(&place);
-        Some(pass)
+    fn forget(&mut self, id: SessionId) {
+        if let Some((_, place)) = self.passes.remove(&id) {
+            self.schedule.remove(&place);
+        }
     }
 
     fn needing_room<'a>(&self, id: SessionId, state: &'a ShardState, shares: &Shares) -> Option<Offline<'a>> {
@@ -206,10 +212,12 @@ impl Expiry {
             if turn.budget == 0 {
                 break;
             }
-            let (known, decoded) = (self.forget(id), Cell::new(0));
-            let Some(offline) = self.needing_room(id, state, shares) else { continue };
-            let mut pass =
-                known.filter(|pass| pass.owner == offline.owner()).unwrap_or_else(|| Pass::new(offline.owner()));
+            let Some(offline) = self.needing_room(id, state, shares) else {
+                self.forget(id);
+                continue;
+            };
+            let mut pass = self.pass_of(id, offline).map_or_else(|| Pass::new(offline.owner()), |(pass, _)| pass);
+            let decoded = Cell::new(0);
             operations.extend(turn.drop_expired(id, offline, &mut pass, &decoded));
             // Charged afterwards, or an inbox whose first slots take the whole budget would never get beyond them.
             turn.budget = turn.budget.saturating_sub(decoded.get() + std::mem::take(&mut turn.overdrawn));
@@ -230,8 +238,7 @@ impl Expiry {
         let mut turn = Turn { state, loaded, sent, now, budget: BUDGET, overdrawn: 0, load: None };
         let search = |id: &SessionId| {
             let offline = Offline::find(*id, state, shares)?;
-            // A client that has returned meanwhile has another owner epoch.
-            let (mut pass, _) = *self.passes.get(id).filter(|(pass, _)| pass.owner == offline.owner())?;
+            let (mut pass, _) = self.pass_of(*id, offline)?;
             let operation = turn.drop_expired(*id, offline, &mut pass, &Cell::new(0));
             self.put(*id, pass, pass.next_look(offline, now));
             operation
