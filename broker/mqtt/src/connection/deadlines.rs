@@ -43,14 +43,15 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Ends the connection if a deadline has passed. On a busy node the task may have waited for its turn all that time, so it
-    /// handles pending replies, writes and reads before it decides.
+    /// writes, handles pending replies and reads before it decides.
     pub(super) async fn on_timer<IO: AsyncRead + AsyncWrite + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
         let now = Instant::now();
         let over = |since: Option<Instant>, bound: Duration| since.is_some_and(|since| now >= since + bound);
         let Limits { write_timeout, stall_timeout, .. } = self.context.limits;
         if over(self.output.stalled(), write_timeout) || over(self.stalled, stall_timeout) {
-            self.take_replies()?;
+            // In this order, because the replies can use up tokio's budget, and the write would then be pending.
             offer(io, &mut self.output).await?;
+            self.take_replies()?;
         }
         if over(self.output.stalled(), write_timeout) {
             return Err(Ending::silent(Closed::WriteTimeout, "client reads nothing"));

@@ -61,10 +61,15 @@ async fn a_3_1_1_client_whose_publishes_are_acknowledged_meanwhile_is_not_closed
 #[tokio::test(start_paused = true)]
 async fn a_client_that_has_read_meanwhile_is_not_closed() {
     for _ in 0..ROUNDS {
-        let bench = Bench::new();
-        let (mut task, mut client) = Task::admit(&bench, connect(V5), 1024).await;
-        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 4000))).await;
+        // The answers to its publishes take more than tokio's budget.
+        let bench = Bench::with(Limits { receive_maximum: 200, held_bytes_max: 1 << 20, ..limits() });
+        let (mut task, mut client) = Task::admit(&bench, connect(V5), 8192).await;
+        bench.fake.set(|state| state.hold = true);
+        client.send_all((1..=200).map(|id| Packet::Publish(publish(QoS::AtLeastOnce, id)))).await;
         task.run().await;
+        bench.fake.tell(Event::Deliver(delivery(QoS::AtMostOnce, None, 30_000))).await;
+        task.run().await;
+        (0..200).for_each(|number| bench.fake.complete(number));
         client.take_some().await;
         task.resume_after(20 * SECOND).await;
         sleep(SECOND).await;
