@@ -46,13 +46,25 @@ impl ShardState {
         &self.last_claims
     }
 
+    /// Returns the session that the claim would take from another connection if it were applied now.
+    pub fn session_taken_by(&self, claim: &Claim) -> Option<&Session> {
+        let (_, session) = self.session_of(&claim.client)?;
+        let Profile { principal, holder, .. } = &session.profile;
+        let is_valid = *principal == claim.principal && self.is_new(claim) && !self.has_ended(claim.node, claim.epoch);
+        (is_valid && holder.is_some_and(|holder| holder != claim.holder())).then_some(session)
+    }
+
+    /// Returns whether a claim is above the last one of its node.
+    fn is_new(&self, claim: &Claim) -> bool {
+        self.last_claims.get(&claim.node).is_none_or(|last| (claim.epoch, claim.connection) > *last)
+    }
+
     /// Records a claim as the last one of its node. Returns `false` if it is not above the last one.
     fn note_claim(&mut self, claim: &Claim, rows: &mut dyn Rows) -> bool {
         if self.format_level < ORDERED_CLAIMS {
             return true;
         }
-        let place = (claim.epoch, claim.connection);
-        let is_new = self.last_claims.get(&claim.node).is_none_or(|last| place > *last);
+        let (place, is_new) = ((claim.epoch, claim.connection), self.is_new(claim));
         if is_new {
             self.last_claims.insert(claim.node, place);
             rows.put(rows::key(b'c', &[claim.node.get()]), rows::encode(&place));

@@ -76,8 +76,12 @@ impl PendingAck {
     /// Demands that the shards refuse all other copies of this message before the outcome is a refusal. `all` has the clients of
     /// all shards, by number.
     pub(crate) fn make_refusal_final(&mut self, once: Once, all: &[Arc<ShardClient>]) {
-        let shards = self.shards.iter().filter_map(|(id, _)| all.get(id.index())).cloned().collect();
-        self.repeated = Some(Box::new(Repeated { once, shards }));
+        self.repeated = Some(Box::new(Repeated { once, shards: self.shards_among(all) }));
+    }
+
+    /// Returns the clients of the shards whose outcomes are awaited. `all` has those of all shards, by number.
+    pub(super) fn shards_among(&self, all: &[Arc<ShardClient>]) -> Vec<Arc<ShardClient>> {
+        self.shards.iter().filter_map(|(id, _)| all.get(id.index())).cloned().collect()
     }
 
     /// Waits for all receipts and returns what the publisher is answered; `None` if the epoch ended first, so that the

@@ -17,7 +17,7 @@ const RECEIPT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Resolves when the streams on which a will was just sent have stalled, or at once if no stream is open to a node whose transient
 /// sessions subscribe to the topic. After the death of a node, all its devices would otherwise wait for a subscriber that was on it too.
-/// `shards` are the clients of the shards with a subscription to the topic.
+/// `shards` are the clients of the shards to which it was sent.
 pub(crate) async fn allow_for_receipts(peers: &Peers, shards: &[Arc<ShardClient>], topic: &str) {
     let Ok(peers) = Name::borrowed(topic).map(|name| peers.wanting(&name)) else { return };
     if peers.iter().all(|(peer, _)| peer.is_linked()) {

@@ -125,13 +125,6 @@ impl Router {
         shard.unwrap_or_else(|| unreachable!("the configuration was checked: there is at least one shard"))
     }
 
-    /// Returns the clients of the shards with a subscription to the topic.
-    pub(super) fn shards_wanting(&self, topic: &str) -> Vec<Arc<shard::ShardClient>> {
-        let Ok(name) = Name::borrowed(topic) else { return Vec::new() };
-        let shards = self.meta.state.read().matches(&name);
-        shards.iter().filter_map(|(id, _)| self.shards.get(id.index())).cloned().collect()
-    }
-
     /// Returns a full window for which the message would have to wait; `None` if there is none, or no lease to tell.
     pub(crate) fn full_window_for(&self, message: &Message, fill: Fill, epoch: NodeEpoch) -> Option<Budget> {
         // Usually none is full, and then the message need not be matched twice.

@@ -1,5 +1,6 @@
 //! Publishing of wills, by the leader of the shard that holds them.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use covey_core::shard::{Once, Publication, Will};
 use covey_mqtt::scheduler::Scheduler;
 use covey_types::NodeEpoch;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, Notify, oneshot};
+use tokio::sync::{Mutex, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::message;
@@ -107,28 +108,27 @@ impl WillPublisher {
             self.router.observer.dropped_no_room();
             Fill::UnqueuedWill
         };
-        let sent = Notify::new();
-        let impatient = async {
-            sent.notified().await;
-            allow_for_receipts(&self.router.peers, &self.router.shards_wanting(&will.topic), &will.topic).await;
-            drop(routed);
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            () = self.deliver(&due, fill, &sent) => {}
-            () = impatient => {}
-        }
+        self.deliver(&due, fill, routed).await;
     }
 
-    /// Routes a will until all its receivers have answered. Notifies `sent` after each attempt has begun.
-    async fn deliver(&self, due: &DueWill, fill: Fill, sent: &Notify) {
+    /// Routes a will until all its receivers have answered. Drops `routed` earlier if those of an attempt stall.
+    async fn deliver(&self, due: &DueWill, fill: Fill, routed: oneshot::Sender<()>) {
+        let mut routed = Some(routed);
         loop {
             if let Some(epoch) = self.lease.epoch()
                 && self.lease.until_valid(epoch).await.is_ok()
                 && let Some(pending) = self.route(due, fill, epoch).await
             {
-                sent.notify_one();
-                if pending.outcome().await.is_some() {
+                let (shards, mut receipts) = (pending.shards_among(&self.router.shards), pin!(pending.outcome()));
+                let outcome = tokio::select! {
+                    biased;
+                    outcome = &mut receipts => outcome,
+                    () = allow_for_receipts(&self.router.peers, &shards, &due.will.topic) => {
+                        drop(routed.take());
+                        receipts.await
+                    }
+                };
+                if outcome.is_some() {
                     return;
                 }
             }

@@ -3,9 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use covey_codec::QoS;
+use covey_codec::{QoS, ReasonCode};
 use covey_contract::config::Config;
-use covey_mqtt::session::{ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
+use covey_mqtt::session::{
+    ConnectRequest, Connected, Ended, Event, Message, Published, Session, Sessions, Subscription,
+};
+use covey_node::NodeSession;
 use futures::FutureExt as _;
 use tokio::time::timeout;
 
@@ -116,24 +119,49 @@ async fn a_will_reaches_a_distant_subscriber_before_the_next_connection_publishe
     assert_eq!([take(&mut watcher).await, take(&mut watcher).await], ["offline", "online"]);
 }
 
+/// A connected device whose will, which node 2 publishes, has to follow 2 s of other messages to its watcher.
+struct Backlog {
+    watcher: Connected<NodeSession>,
+    former: Connected<NodeSession>,
+    _publisher: Connected<NodeSession>,
+}
+
+impl Backlog {
+    async fn new(cluster: &TestCluster) -> Self {
+        let watcher = cluster.admit(1, request("watcher", 0)).await;
+        subscribe(&watcher.session, live_state()).await;
+        let (former, publisher) = (cluster.admit(0, device()).await, cluster.admit(2, request("publisher", 0)).await);
+        cluster.links().throttle(100_000);
+        (0..20).for_each(|_| drop(publisher.session.publish(message(STATE, &"x".repeat(10_000)), None)));
+        Self { watcher, former, _publisher: publisher }
+    }
+
+    /// Connects the device through node 0 and publishes `online`. Returns the states that the watcher gets before that one.
+    async fn states_before_online(&mut self, cluster: &TestCluster) -> Vec<String> {
+        let (device, mut states) = (cluster.admit(0, device()).await, Vec::new());
+        assert_eq!(publish(&device.session, message(STATE, "online")).await, Published::Accepted);
+        while states.last().is_none_or(|last| last != "online") {
+            states.push(take(&mut self.watcher).await);
+        }
+        states.retain(|state| state.starts_with("off"));
+        states
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_will_behind_a_long_backlog_reaches_its_subscriber_before_the_next_connection_publishes() {
-    const BACKLOG: usize = 20;
     let cluster = one_shard::cluster(keep_clients).await;
-    let mut watcher = cluster.admit(1, request("watcher", 0)).await;
-    subscribe(&watcher.session, live_state()).await;
-    let _former = cluster.admit(0, device()).await;
-    // Node 2 publishes the will, behind 2 s of other messages.
-    let publisher = cluster.admit(2, request("publisher", 0)).await;
-    cluster.links().throttle(100_000);
-    (0..BACKLOG).for_each(|_| drop(publisher.session.publish(message(STATE, &"x".repeat(10_000)), None)));
-    let device = cluster.admit(0, device()).await;
-    assert_eq!(publish(&device.session, message(STATE, "online")).await, Published::Accepted);
-    let mut last = String::new();
-    for _ in 0..BACKLOG + 2 {
-        last = take(&mut watcher).await;
-    }
-    assert_eq!(last.get(..6), Some("online"));
+    assert_eq!(Backlog::new(&cluster).await.states_before_online(&cluster).await, ["offline"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connect_that_is_repeated_while_its_connack_waits_for_a_will_leaves_no_will() {
+    let cluster = one_shard::cluster(keep_clients).await;
+    let (mut backlog, sessions) = (Backlog::new(&cluster).await, cluster.sessions(2).clone());
+    let abandoned = tokio::spawn(async move { sessions.connect(device()).await.map(drop) });
+    assert!(matches!(within("the takeover", backlog.former.events.recv()).await, Some(Event::Close(_))));
+    assert_eq!(backlog.states_before_online(&cluster).await, ["offline"]);
+    assert_eq!(abandoned.await.unwrap(), Err(ReasonCode::ServerUnavailable));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -71,3 +71,19 @@ fn a_withdrawn_claim_leaves_the_session_offline_and_no_will() {
     let profile = &shard.state.session_of("c").unwrap().1.profile;
     assert_eq!((profile.holder, &profile.will, shard.state.wills().count()), (None, &None, 0));
 }
+
+#[test]
+fn only_a_claim_that_would_be_granted_takes_a_session_from_its_holder() {
+    let of = |node, connection| {
+        let Operation::Claim(claim) = claim("c", 60, connection) else { unreachable!() };
+        Claim { node: NodeId::new(node), ..claim }
+    };
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level: ORDERED_CLAIMS });
+    shard.apply(Operation::Claim(of(1, 5)));
+    shard.apply(Operation::NodeDown { node: NodeId::new(2), epoch: of(2, 1).epoch });
+    let stranger = Claim { principal: "stranger".into(), ..of(1, 6) };
+    let takes = [of(1, 4), of(1, 5), of(2, 1), stranger, of(1, 6), of(3, 1)]
+        .map(|claim| shard.state.session_taken_by(&claim).is_some());
+    assert_eq!(takes, [false, false, false, false, true, true]);
+}

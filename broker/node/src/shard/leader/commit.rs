@@ -9,6 +9,7 @@ use tracing::info;
 
 use super::batch::{Completed, Waiter};
 use super::routes::{Step, Waiting};
+use super::wills::withdraw;
 use super::{Leader, Term, note_acknowledged, send, send_all};
 use crate::shard::wire::FromShard;
 
@@ -47,9 +48,11 @@ impl Leader {
                     term.limits.wills.settle(room);
                     // The effects of this entry may not have arrived yet.
                     self.publish_wills(term);
-                    let mut answers = term.wills.take_overdue(&will_topic);
-                    answers.extend(term.wills.hold(&will_topic, client, (link, FromShard::Answer { id, outcome })));
-                    send_all(term, answers);
+                    // The task of an overdue CONNECT may not have run since, and would still accept its answer.
+                    let overdue = term.wills.take_overdue(&will_topic);
+                    withdraw(term, overdue);
+                    let answer = term.wills.hold(&will_topic, client, (link, FromShard::Answer { id, outcome }));
+                    send_all(term, answer.into_iter().collect());
                 }
                 Waiter::Refused { link, id } => {
                     send(term, link, FromShard::Answer { id, outcome: Outcome::Known(false) });

@@ -10,6 +10,7 @@ use super::batch::Waiter;
 use super::qos0::Qos0;
 use super::routes::Waiting;
 use super::timers::due_operation;
+use super::wills::withdraw_unanswered;
 use super::{Leader, LinkState, Term, drop_link, note_acknowledged, send, send_all};
 use crate::membership::FormatLevel;
 use crate::publish::message::split_retained_index;
@@ -100,6 +101,9 @@ impl Leader {
             let state = self.replica.state.lock();
             let session = state.session_of(&claim.client).map(|(_, session)| session);
             let room = self.admit_claim(term, &state, &claim, session.map(|session| &session.profile));
+            if room.is_some() {
+                withdraw_unanswered(term, &state, &claim);
+            }
             let due = session.and_then(|session| due_operation(session, term.batch.time()));
             (room, session.map_or(0, Session::filter_bytes), due)
         };

@@ -10,8 +10,9 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasher as _;
 
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{Once, Operation, Outcome, Will};
+use covey_core::shard::{Claim, End, Once, Operation, Outcome, ShardState, Will};
 use covey_mqtt::budget::Budget;
+use covey_types::OwnerEpoch;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -21,7 +22,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::batch::Waiter;
 use super::delivery::Output;
-use super::{Leader, Term, send_all};
+use super::{Leader, Term, send, send_all};
 use crate::publish::DueWill;
 use crate::session::CLAIM_TIMEOUT;
 use crate::shard::wire::FromShard;
@@ -71,7 +72,7 @@ struct Topic {
 }
 
 /// The answer to a claim, which waits for wills.
-struct HeldAnswer {
+pub(super) struct HeldAnswer {
     /// Number of the last will that it waits for.
     last: u64,
     since: Instant,
@@ -105,6 +106,32 @@ impl Leader {
                 term.batch.push(Operation::WillDone { will }, Waiter::None);
                 self.publish_wills(term);
             }
+        }
+    }
+}
+
+/// Withdraws the claim that `claim` would take over, if its answer is still held. That connection had no CONNACK, so the takeover
+/// must not publish its will. The new claim would have to wait for that will too.
+pub(super) fn withdraw_unanswered(term: &mut Term, state: &ShardState, claim: &Claim) {
+    if let Some(session) = state.session_taken_by(claim)
+        && let Some(will) = &session.profile.will
+    {
+        let held = term.wills.take_of(&will.topic, session.profile.owner);
+        withdraw(term, held);
+    }
+}
+
+/// Ends the connections of claims whose answers were held, without their wills. Their nodes get the outcome of the end, and refuse the CONNECT.
+pub(super) fn withdraw(term: &mut Term, held: Vec<HeldAnswer>) {
+    for HeldAnswer { client, answer: (link, answer), .. } in held {
+        // If the link has ended, the node may have resent the claim, and the answer to that may admit the connection.
+        if term.links.contains_key(&link)
+            && let FromShard::Answer { id, outcome: Outcome::Claimed(claimed) } = answer
+        {
+            let end = End { client, owner: claimed.owner, expiry: None, drop_will: true };
+            term.batch.push(Operation::End(end), Waiter::Call { link, id });
+        } else {
+            send(term, link, answer);
         }
     }
 }
@@ -195,13 +222,21 @@ impl Wills {
         None
     }
 
-    /// Takes the answers for this topic whose CONNECT was refused long ago. A device that tries again and again would otherwise
+    /// Takes the answers for this topic that give the session to this owner epoch. A resent claim has several.
+    fn take_of(&mut self, topic: &str, owner: OwnerEpoch) -> Vec<HeldAnswer> {
+        let key = self.key(topic);
+        let Some(Topic { held, .. }) = self.topics.get_mut(&key) else { return Vec::new() };
+        let is_of_owner = |held: &HeldAnswer| matches!(&held.answer.1, FromShard::Answer { outcome: Outcome::Claimed(claimed), .. } if claimed.owner == owner);
+        std::iter::from_fn(|| held.remove(held.iter().position(is_of_owner)?)).collect()
+    }
+
+    /// Takes the answers for this topic whose CONNECT has timed out long ago. A device that tries again and again would otherwise
     /// leave one behind each time, for as long as the will waits.
-    pub(super) fn take_overdue(&mut self, topic: &str) -> Vec<Output> {
+    pub(super) fn take_overdue(&mut self, topic: &str) -> Vec<HeldAnswer> {
         let key = self.key(topic);
         let Some(topic) = self.topics.get_mut(&key) else { return Vec::new() };
         let overdue = topic.held.partition_point(|held| held.since.elapsed() > 2 * CLAIM_TIMEOUT);
-        topic.held.drain(..overdue).map(|held| held.answer).collect()
+        topic.held.drain(..overdue).collect()
     }
 
     /// Notes that a will is routed, and returns the answers that have waited for it.
@@ -222,7 +257,6 @@ impl Wills {
 #[cfg(test)]
 mod tests {
     use covey_core::shard::Claimed;
-    use covey_types::OwnerEpoch;
 
     use super::*;
 
@@ -283,7 +317,7 @@ mod tests {
         let mut wills = Wills::new(8 << 20);
         begin(&mut wills, 1, "a");
         for attempt in 0..100 {
-            let overdue: Vec<_> = wills.take_overdue("a").into_iter().map(|(link, _)| link).collect();
+            let overdue: Vec<_> = wills.take_overdue("a").into_iter().map(|held| held.answer.0).collect();
             assert_eq!(overdue, Vec::from_iter(u64::checked_sub(attempt, 3)));
             assert!(wills.hold("a", "c".into(), (attempt, FromShard::Attached)).is_none());
             tokio::time::advance(CLAIM_TIMEOUT).await;
