@@ -1,8 +1,13 @@
 //! Exactly-once delivery: which numbers of a key were seen. Used by shards and by nodes with transient sessions.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+/// Time after which an unused exactly-once key is forgotten: a week, the default of `sessions.expiryMax`. Shards apply it, so a
+/// change needs a format level.
+pub const RETENTION: Duration = Duration::from_hours(168);
 
 /// Numbers of one key that were seen. All below a floor count as seen, so that the memory is bounded by what the sender
 /// has not finished.

@@ -60,6 +60,8 @@ fn meta_and_retained_groups_keep_their_bytes() {
     retained_refusal(&mut samples);
     retained_fence(&mut samples);
     meta_hints(&mut samples);
+    let forgetting = retained::Entry { time: 1140, forget_through: Some(1141), ..retained::Entry::default() };
+    samples.row("retained.Entry.forget_through", &forgetting.encode());
     samples.compare(include_str!("format.txt"));
 }
 

@@ -1,13 +1,14 @@
 //! Totals of the durable sessions that this node leads, for metrics: how much they hold, and which of their clients read
 //! more slowly than others publish for them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use covey_core::shard::{Inbox, Limits, Session, SessionId, ShardState};
 use covey_types::{GroupId, ShardId};
 
 use crate::clock;
+use crate::marks::Marks;
 use crate::node::Node;
 
 /// Time after which a connected client that has not acknowledged a message counts as slow.
@@ -49,7 +50,8 @@ impl DurableTotals {
         for (replica, shard) in node.replicas.iter().zip(node.shard_ids()) {
             if node.leads(GroupId::shard(shard)) {
                 let newest = replica.state.lock().newest_body();
-                led.push((replica, self.marks.entry(shard).or_default().note(clock::now(), newest)));
+                let marks = self.marks.entry(shard).or_insert_with(|| Marks::new(SLOW_AFTER));
+                led.push((replica, marks.note(clock::now(), newest)));
             } else {
                 self.marks.remove(&shard);
             }
@@ -62,23 +64,6 @@ impl DurableTotals {
             led.pop_if(|_| after == 0);
             Some(totals)
         })
-    }
-}
-
-/// Samples of a shard, oldest first: a time, and the number of the shard's newest message at that time. They give the age of a
-/// queued message.
-#[derive(Debug, Default)]
-struct Marks(VecDeque<(Duration, u64)>);
-
-impl Marks {
-    /// Adds the newest message as of now. Returns the one as of [`SLOW_AFTER`] ago; `None` if that is not known.
-    fn note(&mut self, now: Duration, newest: u64) -> Option<u64> {
-        self.0.push_back((now, newest));
-        let is_old = |mark: &(Duration, u64)| mark.0 + SLOW_AFTER <= now;
-        while self.0.get(1).is_some_and(is_old) {
-            self.0.pop_front();
-        }
-        self.0.front().filter(|mark| is_old(mark)).map(|(_, body)| *body)
     }
 }
 
@@ -118,22 +103,5 @@ impl Durables {
         #[expect(clippy::cast_precision_loss, reason = "a ratio for people")]
         let bytes = inbox.bytes() as f64 / limits.bytes.max(1) as f64;
         self.fill_ratio_max = self.fill_ratio_max.max(messages).max(bytes);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_message_is_old_after_thirty_seconds() {
-        let (mut marks, at) = (Marks::default(), Duration::from_secs);
-        assert_eq!(marks.note(at(100), 5), None);
-        assert_eq!(marks.note(at(129), 8), None);
-        assert_eq!(marks.note(at(130), 8), Some(5));
-        assert_eq!(marks.note(at(158), 9), Some(5));
-        assert_eq!(marks.note(at(159), 9), Some(8));
-        assert_eq!(marks.note(at(500), 9), Some(9));
-        assert_eq!(marks.0.len(), 2, "what is not needed any more is dropped");
     }
 }

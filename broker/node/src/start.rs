@@ -35,6 +35,7 @@ use crate::observer::Observer;
 use crate::pressure::MemoryPressure;
 use crate::publish::read_index::Rounds;
 use crate::publish::{Broadcasts, Job, RetainedMessages, Router, WillJudge, WillPublisher};
+use crate::retention::Retention;
 use crate::session::{NodeSessions, Registry, SessionContext, Unanswered, WillWait};
 use crate::shard::{Inbound, Leader, ShardClient, StoredBodies};
 use crate::state::{MetaMachine, MetaReplica, RetainedMachine, RetainedReplica, ShardMachine, ShardReplica};
@@ -142,9 +143,11 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let (retained, writes) =
             RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone(), rates);
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor, observer.clone());
+        let replica = states.retained.clone();
         let node =
             Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build(pool.clone());
         spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal: fatal.clone() }, identity.clone());
+        node.tasks.spawn_lasting("retention", Retention::new(&node, replica).run());
         let membership = Membership::new(node.clone(), identity, pool);
         membership.resume_formation();
         node.tasks.spawn_lasting("membership", membership.clone().run());

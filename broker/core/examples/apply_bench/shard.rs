@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use covey_codec::QoS;
 use covey_core::shard::{
-    BOUNDED_FILTERS, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
+    BOUNDED_OVERLAP, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
     SenderSeq, ShardState, Subscription, WantRetained,
 };
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
@@ -117,7 +117,7 @@ fn measure(what: &str, load: impl Fn(usize) -> (Vec<Vec<Operation>>, Vec<Operati
         [(usize::MAX, usize::MAX), (FILTERS_PER_OPERATION, ENTRY_WORK)].map(|(part, most_work)| {
             let mut rounds: [_; 5] = std::array::from_fn(|_| {
                 let (mut state, (preparation, measured)) = (ShardState::default(), load(part));
-                apply(&mut state, vec![Operation::Upgrade { level: BOUNDED_FILTERS }], ENTRY_WORK);
+                apply(&mut state, vec![Operation::Upgrade { level: BOUNDED_OVERLAP }], ENTRY_WORK);
                 apply(&mut state, preparation.concat(), ENTRY_WORK);
                 apply(&mut state, measured, most_work)
             });
@@ -154,6 +154,25 @@ pub(crate) fn report() {
         (vec![claims(12_500, 0)], vec![Operation::NodeDown { node: NODE, epoch: NodeEpoch::FIRST }])
     });
     report_long_filters();
+    report_hoards();
+}
+
+/// Measures small operations on a shard whose clients hold as much as its limits allow.
+fn report_hoards() {
+    let limit = || vec![Operation::LimitSubscriptions { bytes: SUBSCRIPTION_BYTES }];
+    let overlapped = |part| vec![limit(), claims(400, 0), subscribes(400, part, overlapping)];
+    measure("a message for 400 sessions with 511 matching filters each", |part| {
+        (overlapped(part), messages(1, DEEP, None))
+    });
+    measure("a retained one, while they await retained messages", |part| {
+        (overlapped(part), messages(1, DEEP, Some(1)))
+    });
+    measure("a session reserves 32,768 packet ids for QoS 2, and releases them", |_| {
+        let (client, owner) = (|| "1".into(), OwnerEpoch::new(1));
+        let begins = (1..=32_768).map(|packet| Operation::BeginQos2 { client: client(), owner, packet });
+        let releases = (1..=32_768).map(|packet| Operation::Release { client: client(), owner, packet });
+        (vec![limit(), claims(1, 0)], begins.chain(releases).collect())
+    });
 }
 
 /// Measures filters of tens of kilobytes, as many as [`SUBSCRIPTION_BYTES`] has room for.

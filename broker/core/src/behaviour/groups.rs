@@ -23,6 +23,7 @@ pub(super) fn retained_checksum(replica: Replica) -> u64 {
             limit: random.pick([None, Some(4000), Some(8000), Some(state.bytes())]),
             recovered: random.one_in(150),
             bounds_expiry: random.one_in(2),
+            forget_through: None,
             writes: (0..random.below(4)).map(|_| write()).collect(),
         };
         let outcomes = state.apply(index, entry, &mut trace);
@@ -38,7 +39,7 @@ pub(super) fn retained_checksum(replica: Replica) -> u64 {
         };
         for writes in [(1..=count).map(write).collect(), vec![], vec![], vec![]] {
             let entry =
-                Entry { time: state.time() + 1000, limit: Some(u64::MAX), recovered: false, bounds_expiry, writes };
+                Entry { time: state.time() + 1000, limit: Some(u64::MAX), bounds_expiry, writes, ..Entry::default() };
             let outcomes = state.apply(4000 + state.time(), entry, &mut trace);
             trace.end_entry(&outcomes);
             trace.restart(&mut state, |rows| RetainedState::restore(limit, rows));
@@ -59,12 +60,33 @@ pub(super) fn fenced_checksum(replica: Replica) -> u64 {
             Write { token, ..random_write(&random, 0, 1, random.number(&mut last)) }
         };
         let writes = (0..100).map(write).collect();
-        let entry = Entry { time: index, limit: None, recovered: index == 100, bounds_expiry: true, writes };
+        let entry = Entry { time: index, recovered: index == 100, bounds_expiry: true, writes, ..Entry::default() };
         let outcomes = state.apply(index, entry, &mut trace);
         trace.end_entry(&outcomes);
         trace.restart(&mut state, |rows| RetainedState::restore(limit, rows));
     }
     assert_eq!(trace.rows.keys().filter(|key| key.starts_with(b"f")).count(), 32_768);
+    trace.checksum
+}
+
+/// Some entries forget old keys and fences, of which there are more than one entry forgets.
+pub(super) fn forgetting_checksum(replica: Replica) -> u64 {
+    let (random, mut trace, mut state) = (Random(0.into()), Trace::of(replica), RetainedState::new(10_000));
+    let mut last = 0;
+    for index in 1..300 {
+        let write = |_| {
+            let key = random.below(3000);
+            let token = Some(FencingToken { key, owner: OwnerEpoch::new(index / 4 + 1 + random.below(3)) });
+            let once = Some(Once { key: key.to_string().into(), ..random.once() });
+            Write { once, token, ..random_write(&random, 0, 1, random.number(&mut last)) }
+        };
+        let writes = (0..50).map(write).collect();
+        let forget_through = random.one_in(20).then(|| index.saturating_sub(random.below(30)));
+        let entry = Entry { time: index, bounds_expiry: true, forget_through, writes, ..Entry::default() };
+        let outcomes = state.apply(index, entry, &mut trace);
+        trace.end_entry(&outcomes);
+        trace.restart(&mut state, |rows| RetainedState::restore(10_000, rows));
+    }
     trace.checksum
 }
 

@@ -39,6 +39,9 @@ pub(super) fn checksum(level: u32, replica: Replica) -> u64 {
     if level >= crate::shard::CHARGED_SHARES {
         log.many_identifiers();
     }
+    if level >= crate::shard::BOUNDED_OVERLAP {
+        log.overlapping_filters();
+    }
     log.trace.checksum
 }
 
@@ -288,6 +291,30 @@ impl Log {
             self.apply(vec![subscribe, Operation::Enqueue(Enqueue { sender, publication })]);
         }
         assert!(self.state.session_of("identified").unwrap().1.inbox.has_missed());
+    }
+
+    /// A retained message matches more awaited filters than it is noted for: of a few sessions, and then of many.
+    fn overlapping_filters(&mut self) {
+        let options = Options { qos: QoS::AtLeastOnce, no_local: false, ..self.options() };
+        let one = |levels| Subscription {
+            filter: ("o/".repeat(levels) + "#").into(),
+            options,
+            retained: WantRetained::Always,
+        };
+        for (number, sessions) in [(1, 0..70), (2, 70..300)] {
+            for client in sessions.map(|session| format!("o{session}")) {
+                let limits = Limits { subscriptions: 100, ..self.limits() };
+                let claim = Claim { node: NodeId::new(12), limits, ..self.valid_claim(&client) };
+                self.apply(vec![Operation::Claim(claim)]);
+                let owner = self.state.session_of(&client).unwrap().1.profile.owner;
+                let subscriptions = (1..if number == 1 { 32 } else { 10 }).map(one).collect();
+                self.apply(vec![Operation::Subscribe { client: client.into(), owner, subscriptions }]);
+            }
+            let (topic, qos, retained_index) = ("o/".repeat(32).into(), QoS::AtLeastOnce, Some(number));
+            let publication = Publication { topic, qos, retained_index, once: None, ..self.publication() };
+            let sender = SenderSeq { node: NodeId::new(12), epoch: NodeEpoch::FIRST, number, floor: 0 };
+            self.apply(vec![Operation::Enqueue(Enqueue { sender, publication })]);
+        }
     }
 
     /// Returns a node with its present epoch, and sometimes with the one before. Epochs also begin without a `NodeDown`.

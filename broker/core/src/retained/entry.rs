@@ -30,6 +30,10 @@ pub struct Entry {
     /// Encoded as an addition.
     #[serde(skip)]
     pub bounds_expiry: bool,
+    /// Exactly-once keys and fences that have not changed after this log index are forgotten, a bounded part with each such entry. `None`
+    /// below format level 21. Encoded as an addition.
+    #[serde(skip)]
+    pub forget_through: Option<u64>,
     /// Writes, in the order of their numbers.
     pub writes: Vec<Write>,
 }
@@ -50,6 +54,8 @@ enum Addition {
     FinalRefusal(usize),
     /// [`Write::token`] of the write at this position.
     Token(usize, FencingToken),
+    /// [`Entry::forget_through`].
+    ForgetThrough(u64),
 }
 
 /// A PUBLISH with the retain flag.
@@ -143,6 +149,9 @@ impl Entry {
         if self.bounds_expiry {
             bytes.extend(rows::encode(&Addition::BoundsExpiry));
         }
+        if let Some(index) = self.forget_through {
+            bytes.extend(rows::encode(&Addition::ForgetThrough(index)));
+        }
         bytes.into()
     }
 
@@ -159,6 +168,7 @@ impl Entry {
             match addition {
                 Addition::Recovered => entry.recovered = true,
                 Addition::BoundsExpiry => entry.bounds_expiry = true,
+                Addition::ForgetThrough(index) => entry.forget_through = Some(index),
                 Addition::Limit(limit) => entry.limit = Some(limit),
                 Addition::Once(position, once) => entry.writes.get_mut(position).ok_or(unreadable)?.once = Some(once),
                 Addition::Token(position, token) => {

@@ -63,12 +63,20 @@ impl Fences {
 
     /// Forgets the oldest fences until at most `count` are left.
     pub(super) fn shrink_to(&mut self, count: usize, rows: &mut dyn Rows) {
-        while self.by_key.len() > count
-            && let Some((_, oldest)) = self.by_age.pop_first()
-        {
-            self.by_key.remove(&oldest);
-            rows.delete(row_key(oldest));
-        }
+        while self.by_key.len() > count && self.forget_oldest(rows) {}
+    }
+
+    /// Returns the log index at which the oldest fence was raised; `None` if there is no fence.
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.by_age.first().map(|(since, _)| *since)
+    }
+
+    /// Forgets that fence. Returns `false` if there is none.
+    pub(super) fn forget_oldest(&mut self, rows: &mut dyn Rows) -> bool {
+        let Some((_, oldest)) = self.by_age.pop_first() else { return false };
+        self.by_key.remove(&oldest);
+        rows.delete(row_key(oldest));
+        true
     }
 }
 

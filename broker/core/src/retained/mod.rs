@@ -35,6 +35,8 @@ const MESSAGE_OVERHEAD: u64 = 400;
 const EXPIRED_PER_ENTRY: usize = 1000;
 /// Bytes of their topics from which on it removes no more. An entry stores half as much at most, so the removal keeps up.
 const EXPIRED_TOPIC_BYTES: usize = 2 << 20;
+/// Most exactly-once keys that an entry forgets for their age, and most fences.
+const FORGOTTEN_PER_ENTRY: Knob = Knob::new(500, 1);
 /// Most bytes before the topic in a PUBLISH: type, remaining length, and the length of the topic.
 const BEFORE_TOPIC: usize = 1 + 4 + 2;
 
@@ -129,6 +131,9 @@ impl RetainedState {
             self.written.shrink_to(0);
             self.fences.shrink_to(0, rows);
         }
+        if let Some(through) = entry.forget_through {
+            self.forget_through(through, rows);
+        }
         let limit = entry.limit.unwrap_or(self.limit);
         let apply = |write: Write| {
             let is_read = entry.bounds_expiry || write.once.is_some();
@@ -154,6 +159,23 @@ impl RetainedState {
     /// Returns whether it remembers a write with an exactly-once key.
     pub fn has_keys(&self) -> bool {
         !self.written.is_empty()
+    }
+
+    /// Returns whether an entry with this [`Entry::forget_through`] would forget an exactly-once key or a fence.
+    pub fn remembers_through(&self, index: u64) -> bool {
+        [self.written.oldest(), self.fences.oldest()].into_iter().flatten().any(|oldest| oldest <= index)
+    }
+
+    fn forget_through(&mut self, index: u64, rows: &mut dyn Rows) {
+        let is_due = |oldest: Option<u64>| oldest.is_some_and(|oldest| oldest <= index);
+        for _ in 0..FORGOTTEN_PER_ENTRY.get() {
+            if is_due(self.written.oldest()) {
+                self.written.forget_oldest();
+            }
+            if is_due(self.fences.oldest()) {
+                self.fences.forget_oldest(rows);
+            }
+        }
     }
 
     fn write(&mut self, index: u64, mut write: Write, limit: u64, rows: &mut dyn Rows) -> Outcome {

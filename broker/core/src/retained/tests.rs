@@ -334,6 +334,26 @@ fn a_refused_write_raises_no_fence_and_a_recovery_removes_all() {
 }
 
 #[test]
+fn keys_and_fences_are_forgotten_through_a_log_index_by_many_entries() {
+    let mut group = Group::default();
+    let keyed = |key: u64, owner| Write {
+        once: Some(Once { key: key.to_string().into(), number: 1, floor: 1 }),
+        ..write_of(key, owner, b"x")
+    };
+    (1..=1201).for_each(|key| assert_eq!(group.apply(keyed(key, 6)), Outcome::Stored));
+    let (forgetting, mut left) = (Entry { forget_through: Some(1200), ..Entry::default() }.encode(), Vec::new());
+    while group.state.remembers_through(1200) && left.len() < 10 {
+        group.state.apply(group.index, Entry::decode(&forgetting).unwrap(), &mut group.rows);
+        group.restart();
+        left.push([b'o', b'f'].map(|kind| group.rows.keys().filter(|key| key[0] == kind).count()));
+    }
+    assert_eq!(left, [[701; 2], [201; 2], [1; 2]]);
+    assert_eq!(group.apply(keyed(1201, 6)), Outcome::Repeated { index: 1201 });
+    assert_eq!(group.apply(write_of(1201, 5, b"x")), Outcome::Fenced);
+    assert_eq!(group.apply(keyed(1200, 5)), Outcome::Stored);
+}
+
+#[test]
 fn the_fence_that_was_raised_first_is_forgotten_also_after_a_restart() {
     for restarts in [false, true] {
         let (mut group, first) = (Group::default(), fences::MAX_FENCES as u64);

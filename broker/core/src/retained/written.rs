@@ -69,12 +69,20 @@ impl Written {
 
     /// Forgets the oldest keys until the others are charged at most `bytes`.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
-        while self.bytes > bytes
-            && let Some((_, oldest)) = self.by_use.pop_first()
-        {
-            self.take(&oldest);
-            self.dirty.insert(oldest);
-        }
+        while self.bytes > bytes && self.forget_oldest() {}
+    }
+
+    /// Returns the log index of the last write of the key that was unused for the longest time; `None` if there is no key.
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.by_use.first().map(|(used, _)| *used)
+    }
+
+    /// Forgets that key. Returns `false` if there is none.
+    pub(super) fn forget_oldest(&mut self) -> bool {
+        let Some((_, oldest)) = self.by_use.pop_first() else { return false };
+        self.take(&oldest);
+        self.dirty.insert(oldest);
+        true
     }
 
     /// Writes the rows that have changed since the last call.

@@ -1,4 +1,4 @@
-//! Acknowledgements of deliveries, and the packet ids of QoS 2 publishes from the client.
+//! Acknowledgements of deliveries, and the removal of expired messages.
 
 use covey_types::{InboxSeq, OwnerEpoch};
 
@@ -7,9 +7,6 @@ use super::session::{SessionId, Slot, slot_key};
 use super::slots::Removed;
 use super::state::{Effect, ShardState};
 use crate::rows::{self, Rows};
-
-/// Packet ids of QoS 2 publishes that a session may reserve also when the shard has no room: the default Receive Maximum.
-const GUARANTEED_UNRELEASED: usize = 64;
 
 /// Format level from which a shard answers [`Outcome::Qos2Repeated`], and a takeover ends a session whose expiry is 0.
 pub const REPEATED_QOS2: u32 = 8;
@@ -77,39 +74,5 @@ impl ShardState {
             rows.put(slot_key(id, sequence), rows::encode(&Slot { received: true, ..slot }));
         }
         Outcome::Known(true)
-    }
-
-    /// Applies [`Operation::BeginQos2`](super::command::Operation::BeginQos2).
-    pub(super) fn begin_qos2(&mut self, client: &str, owner: OwnerEpoch, packet: u16) -> Outcome {
-        let has_room = self.has_room_for_unreleased();
-        let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
-        let receiving = &mut session.receiving;
-        let before = receiving.numbers.len();
-        let number = if let Some(number) = receiving.numbers.get(&packet) {
-            *number
-        } else if !has_room && before >= GUARANTEED_UNRELEASED {
-            return Outcome::Known(false);
-        } else {
-            receiving.last += 1;
-            receiving.numbers.insert(packet, receiving.last);
-            receiving.last
-        };
-        let floor = receiving.numbers.values().min().copied().unwrap_or(number);
-        let (added, created_by) = (receiving.numbers.len() - before, session.profile.created_by);
-        self.unreleased += added;
-        self.dirty.receiving.insert(id);
-        if added == 0 && self.format_level >= REPEATED_QOS2 {
-            return Outcome::Qos2Repeated { number, floor, created_by };
-        }
-        Outcome::Qos2Begun { number, floor, created_by }
-    }
-
-    /// Applies [`Operation::Release`](super::command::Operation::Release).
-    pub(super) fn release(&mut self, client: &str, owner: OwnerEpoch, packet: u16) -> Outcome {
-        let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
-        let known = session.receiving.numbers.remove(&packet).is_some();
-        self.unreleased -= usize::from(known);
-        self.dirty.receiving.insert(id);
-        Outcome::Known(known)
     }
 }

@@ -1,6 +1,6 @@
 //! Subscriptions of a session that await their retained messages, and the notes about their progress.
 //!
-//! A note has a topic, so it can have 65,535 bytes. Notes are bounded for each session and for the shard. Without a note of a live copy, an
+//! A note has a topic, so it can have 65,535 bytes. Notes are bounded for each copy, for each session and for the shard. Without a note of a live copy, an
 //! older retained message that the leader is just reading could follow that copy. Without its position, a subscription gets some of its
 //! retained messages again after a change of the connection or the leader.
 //!
@@ -18,6 +18,12 @@ use crate::live_copies::{LiveIndexes, TOPIC_BYTES};
 use crate::subscriptions::{Matches, Options};
 use crate::topic::Name;
 
+/// Format level from which a live copy is noted for a bounded number of overlapping filters.
+pub const BOUNDED_OVERLAP: u32 = 21;
+/// Filters for which one live copy is noted, in equal parts for its sessions. Each note writes a row.
+const NOTES_PER_COPY: usize = 2048;
+/// Least part of a session.
+const GUARANTEED_NOTES: usize = 8;
 /// Most bytes of the live copies of a session, and of its positions.
 const SESSION_BYTES: usize = 1 << 20;
 /// Bytes of live copies for which a session has room also when the shard has none.
@@ -57,7 +63,9 @@ struct LiveCopy<'a> {
     /// Its retained index.
     index: u64,
     /// The filters that match it, of the sessions that note it. The tree finds them once, since many sessions can share a long one.
-    filters: BTreeSet<Vec<u8>>,
+    filters: BTreeSet<String>,
+    /// Most filters of one session for which it is noted.
+    most_notes: usize,
 }
 
 impl Awaited {
@@ -141,7 +149,20 @@ impl Awaiting {
         self.bytes = self.position_bytes;
     }
 
-    /// Notes a live copy for each filter that matches, and calls `changed` with it. The oldest copies of a filter go when all live copies
+    /// Returns the awaited filters for which a live copy is noted, in their order. Either set can have thousands, so it walks the smaller one.
+    fn noting<'a>(&self, copy: &'a LiveCopy<'_>) -> Vec<&'a String> {
+        if copy.filters.len() <= self.filters.len() {
+            copy.filters
+                .iter()
+                .filter(|filter| self.filters.contains_key(filter.as_str()))
+                .take(copy.most_notes)
+                .collect()
+        } else {
+            self.filters.keys().filter_map(|filter| copy.filters.get(&**filter)).take(copy.most_notes).collect()
+        }
+    }
+
+    /// Notes a live copy for the filters that match, and calls `changed` with each. The oldest copies of a filter go when all live copies
     /// exceed `limit` bytes. With `overhead`, as from format level 7 on, a copy that cannot stay is not noted. The first copy of a filter
     /// needs room for that many bytes besides its topic.
     fn note_live_copy(
@@ -151,13 +172,14 @@ impl Awaiting {
         overhead: Option<usize>,
         mut changed: impl FnMut(&str),
     ) {
-        let LiveCopy { topic, index, filters } = copy;
-        for (filter, Awaited { live, .. }) in &mut self.filters {
+        let LiveCopy { topic, index, .. } = copy;
+        for filter in self.noting(copy) {
+            let Some(Awaited { live, .. }) = self.filters.get_mut(filter.as_str()) else { continue };
             let others = self.bytes - self.position_bytes - live.bytes();
             // It would be copied and removed again, for each of thousands of filters.
             let overhead = overhead.map(|bytes| if live.len() == 0 { bytes } else { 0 });
             let is_too_large = overhead.is_some_and(|overhead| others + topic.len() + overhead > limit);
-            if !is_too_large && filters.contains(filter.as_bytes()) && live.note(topic, *index) {
+            if !is_too_large && live.note(topic, *index) {
                 if others + live.bytes() > limit {
                     live.shrink_to(limit.saturating_sub(others) / 2);
                 }
@@ -209,7 +231,11 @@ impl ShardState {
             && let Ok(name) = Name::borrowed(&message.topic)
         {
             let filters = self.tree.matching_filters(&name, |id| noting.binary_search(id).is_ok());
-            let copy = LiveCopy { topic: &message.topic, index, filters };
+            // The tree has each filter as the bytes of its text, so none fails to convert.
+            let filters = filters.into_iter().flat_map(String::from_utf8).collect();
+            let part = (NOTES_PER_COPY / noting.len()).max(GUARANTEED_NOTES);
+            let most_notes = if self.format_level >= BOUNDED_OVERLAP { part } else { usize::MAX };
+            let copy = LiveCopy { topic: &message.topic, index, filters, most_notes };
             for id in noting {
                 self.note_live_copy(id, &copy);
             }

@@ -8,9 +8,10 @@ use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
 
 use super::awaiting::{Awaited, Awaiting};
 use super::keys::Seen;
-use super::session::{Receiving, subscription_key};
+use super::session::subscription_key;
 use super::share::Common;
 use super::state::{Header, Sender};
+use super::unreleased::Receiving;
 use super::*;
 use crate::dedup::Window;
 use crate::format::{Samples, stored};
@@ -33,6 +34,7 @@ fn a_shard_keeps_its_bytes() {
     ordered_claims(&mut samples);
     bounded_entries(&mut samples);
     user_quotas(&mut samples);
+    paged_packet_ids(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -356,4 +358,13 @@ fn user_quotas(samples: &mut Samples) {
     ShardState::default().apply(Entry { time: 0, operations: vec![limit, join] }, &mut rows);
     samples.row("row.x", &rows[&*crate::rows::key(b'x', &[])]);
     samples.row("row.j.user", &rows[&*crate::rows::key_with_text(b'j', &[1], "c")]);
+}
+
+fn paged_packet_ids(samples: &mut Samples) {
+    let begin = |packet| Operation::BeginQos2 { client: "client".into(), owner: OwnerEpoch::FIRST, packet };
+    let first = [Operation::Upgrade { level: PAGED_PACKET_IDS }, Operation::Claim(claim())];
+    let (operations, mut rows) = (first.into_iter().chain((1100..1166).map(begin)).collect(), BTreeMap::new());
+    ShardState::default().apply(Entry { time: 0, operations }, &mut rows);
+    rows.retain(|key, _| key.starts_with(b"r"));
+    stored(samples, "shard", &rows);
 }

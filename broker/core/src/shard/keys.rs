@@ -12,8 +12,8 @@ use super::command::Once;
 use crate::dedup::Window;
 use crate::rows::{self, Rows};
 
-/// Milliseconds of shard time after which an unused key is dropped: a week, the default of `sessions.expiryMax`.
-const KEPT: u64 = 168 * 3600 * 1000;
+/// Milliseconds of shard time after which an unused key is dropped.
+const KEPT: u64 = crate::dedup::RETENTION.as_secs() * 1000;
 /// Most keys of that age that one message drops, to bound the work of an entry.
 const DROPPED_PER_MESSAGE: usize = 16;
 /// Bytes that a key is charged besides its text and numbers.
@@ -57,12 +57,22 @@ impl Keys {
         let (key, mut seen) = self.take(&once.key).unwrap_or_else(|| ((*once.key).into(), Seen::default()));
         let is_repeated = seen.window.is_repeated(once.number, once.floor);
         self.write(key, Seen { used: now, ..seen });
+        self.drop_old(DROPPED_PER_MESSAGE, now);
+        is_repeated
+    }
+
+    /// Drops at most `most` keys that were unused for [`KEPT`] at shard time `now`.
+    pub(super) fn drop_old(&mut self, most: usize, now: u64) {
         self.age(now);
-        for _ in 0..DROPPED_PER_MESSAGE {
+        for _ in 0..most {
             let Some(key) = self.old.pop_first() else { break };
             self.delete(key);
         }
-        is_repeated
+    }
+
+    /// Returns whether the last [`drop_old`](Self::drop_old) has left such keys.
+    pub(super) fn has_old(&self) -> bool {
+        !self.old.is_empty()
     }
 
     /// Removes the number of a message that no inbox took.

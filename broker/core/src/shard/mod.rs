@@ -27,6 +27,7 @@ mod slots;
 mod state;
 mod sweep;
 mod timers;
+mod unreleased;
 mod users;
 mod view;
 mod wills;
@@ -34,6 +35,7 @@ mod work;
 
 pub use crate::subscriptions::Options;
 pub use acknowledge::REPEATED_QOS2;
+pub use awaiting::BOUNDED_OVERLAP;
 pub use bodies::{Body, Expired};
 pub use claim::ORDERED_CLAIMS;
 pub use command::{
@@ -45,7 +47,8 @@ pub use quota::{BOUNDED_FILTERS, CHARGED_MEMBERS, CHARGED_SHARES, GUARANTEED, Qu
 pub use session::{Counters, Holder, Inbox, Limits, Profile, Session, SessionId, Slot};
 pub use share::{Member, Share, ShareId};
 pub use state::{Effect, ShardState};
-pub use sweep::{BOUNDED_ENTRIES, SWEPT_MEMBERS, SWEPT_SUBSCRIPTIONS};
+pub use sweep::{BOUNDED_ENTRIES, SWEPT_KEYS, SWEPT_MEMBERS, SWEPT_SUBSCRIPTIONS};
+pub use unreleased::PAGED_PACKET_IDS;
 pub use users::{QuotaUse, USER_QUOTAS};
 pub use wills::GROUPED_WILLS;
 pub use work::{ENTRY_WORK, FILTERS_PER_OPERATION};

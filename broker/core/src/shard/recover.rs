@@ -16,6 +16,7 @@ impl ShardState {
     pub(super) fn recover(&mut self, rows: &mut dyn Rows) -> Outcome {
         // Other shards give out the numbers of wills and QoS 2 publishes again, which are no repetitions then.
         self.keys.shrink_to(0, self.header.time);
+        // A client that has released a packet id does not do so again, and its next publish with that id would count as a repetition.
         self.forget_unreleased();
         for (node, epoch) in self.epochs_with_connections() {
             self.node_down(node, epoch, rows);
@@ -24,16 +25,6 @@ impl ShardState {
         let last = self.header.last_owner.map_or(0, OwnerEpoch::get);
         self.header.last_owner = Some(OwnerEpoch::new(last + SKIPPED_EPOCHS));
         Outcome::Done
-    }
-
-    /// Frees the packet ids of all QoS 2 publishes. A client that has released one does not do so again, and its next publish with that
-    /// id would count as a repetition.
-    fn forget_unreleased(&mut self) {
-        for (id, session) in self.sessions.iter_mut().filter(|(_, session)| !session.receiving.numbers.is_empty()) {
-            session.receiving.numbers.clear();
-            self.dirty.receiving.insert(*id);
-        }
-        self.unreleased = 0;
     }
 
     /// Returns the last epoch of each node that holds a session or has a transient member of a share.

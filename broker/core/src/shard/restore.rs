@@ -13,6 +13,7 @@
 //! | `i`, session or share, sequence number | a message in the inbox (`Slot`) |
 //! | `b`, message | the message itself, once for all inboxes (`Body`) |
 //! | `q`, session | QoS 2 packet ids that its client has not released (`Receiving`) |
+//! | `r`, session, page | further ones, by the high byte of the packet id (`Numbers`) |
 //! | `a`, session | subscriptions that await retained messages (`Awaiting`); replaced by `u` |
 //! | `w`, number | a will that is due (`Will`) |
 //! | `p`, node | the last number that the node sent (`Sender`) |
@@ -32,9 +33,10 @@ use covey_types::{InboxSeq, NodeId};
 
 use super::awaiting::{Awaited, Awaiting, StoredSubscription};
 use super::command::Will;
-use super::session::{Counters, Inbox, Profile, Receiving, Session, SessionId, Slot, subscription_key};
+use super::session::{Counters, Inbox, Profile, Session, SessionId, Slot, subscription_key};
 use super::state::{Dirty, Header, Sender, ShardState, matched};
 use super::sweep::SWEPT_SUBSCRIPTIONS;
+use super::unreleased::{Numbers, Receiving};
 use crate::rows::{self, Rows, Unreadable};
 use crate::subscriptions::subscription_bytes;
 
@@ -44,6 +46,7 @@ impl ShardState {
     pub(super) fn write_dirty(&mut self, rows: &mut dyn Rows) {
         rows.put(rows::key(b'm', &[]), rows::encode(&self.header));
         self.keys.write_dirty(rows);
+        self.pages.write_dirty(rows);
         let dirty = std::mem::take(&mut self.dirty);
         let inline = self.write_subscriptions(dirty.subscriptions, rows);
         for id in dirty.profiles.union(&inline) {
@@ -154,7 +157,8 @@ impl ShardState {
             return Err(Unreadable { kind: 'u' });
         }
         state.note_bytes = state.sessions.values().map(|session| session.awaiting.bytes()).sum();
-        state.unreleased = state.sessions.values().map(|session| session.receiving.numbers.len()).sum();
+        state.unreleased =
+            state.sessions.iter().map(|(id, session)| session.receiving.numbers.len() + state.pages.len_of(*id)).sum();
         state.bodies.finish_restoring();
         state.find_abandoned();
         state.dirty = Dirty::default();
@@ -237,6 +241,12 @@ impl ShardState {
             b'u' => self.restore_subscription(key, value)?,
             b'j' => self.restore_member(key, value)?,
             b'q' => self.session_mut(one()?, kind)?.receiving = rows::decode::<Receiving>(kind, value)?,
+            b'r' => {
+                let [id, _] = rows::numbers(key).filter(|[id, _]| self.sessions.contains_key(id)).ok_or(unreadable)?;
+                for (packet, number) in rows::decode::<Numbers>(kind, value)? {
+                    self.pages.insert(id, packet, number);
+                }
+            }
             b'a' => self.session_mut(one()?, kind)?.awaiting = rows::decode::<Awaiting>(kind, value)?,
             _ => return Err(unreadable),
         }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::awaiting::Awaiting;
 use super::command::Will;
 use super::slots::{Removed, Slots};
+use super::unreleased::Receiving;
 use crate::rows;
 use crate::subscriptions::Options;
 
@@ -124,15 +125,6 @@ pub struct Inbox {
     pub(super) bytes: u64,
     /// Counters that outlive the slots.
     pub(super) counters: Counters,
-}
-
-/// Value of a row `q`: QoS 2 publishes from the client of a durable session.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Receiving {
-    /// Number of the last publish.
-    pub(super) last: u64,
-    /// Numbers of the publishes that are not released, by packet id.
-    pub(super) numbers: BTreeMap<u16, u64>,
 }
 
 /// A session. Only durable sessions have subscriptions and an inbox here.

@@ -1,7 +1,8 @@
 //! [`ShardState`], and how it applies an entry: [`apply`](ShardState::apply) passes each operation to its function.
 //!
 //! Those that change and end sessions are here. Claims are in `claim`, messages into inboxes in `enqueue`,
-//! acknowledgements in `acknowledge`, shared subscriptions in `share`, and work that takes several entries in `sweep`.
+//! acknowledgements in `acknowledge`, QoS 2 publishes in `unreleased`, shared subscriptions in `share`, and work that takes several
+//! entries in `sweep`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -19,6 +20,7 @@ use super::session::{Holder, Inbox, Session, SessionId};
 use super::share::{Share, ShareId};
 use super::sweep::SWEPT_MEMBERS;
 use super::timers::Timers;
+use super::unreleased::Pages;
 use super::users::Users;
 use crate::capacity::Shrink as _;
 use crate::rows::{self, Rows};
@@ -110,6 +112,8 @@ pub struct ShardState {
     pub(super) note_bytes: usize,
     /// Number of the packet ids that sessions have reserved for their QoS 2 publishes.
     pub(super) unreleased: usize,
+    /// Those of them that are not in the rows of their sessions.
+    pub(super) pages: Pages,
     /// Bytes that all slots are charged, those of discarded inboxes included.
     pub(super) slot_bytes: u64,
     /// Limits of the index of all queues; `None` before the first [`Operation::LimitQueues`].
@@ -295,7 +299,7 @@ impl ShardState {
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.timers.update(id, None);
         self.note_bytes -= session.awaiting.bytes();
-        self.unreleased -= session.receiving.numbers.len();
+        self.unreleased -= session.receiving.numbers.len() + self.pages.remove_all(id);
         self.session_bytes -= session.profile.session_bytes();
         self.clients.remove(&session.profile.client);
         self.clients.shrink_if_sparse();

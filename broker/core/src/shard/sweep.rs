@@ -1,4 +1,5 @@
-//! Work that is too much for one entry: the queue and the subscriptions of a session that has ended, and the sessions and members of a node that is down.
+//! Work that is too much for one entry: the queue and the subscriptions of a session that has ended, the sessions and members of a node that is down,
+//! and exactly-once keys that have become old.
 //!
 //! An operation only notes such work, and each entry ends with a bounded part of it. The notes have no rows of their own:
 //! slots and subscriptions without a session, and holders and members whose epoch has ended, are recognised when the state is restored.
@@ -19,6 +20,10 @@ pub const SWEPT_SUBSCRIPTIONS: u32 = 6;
 /// Format level from which the members of shares on a node that is down are swept, and an entry ends only as many of its
 /// sessions as have [`SUBSCRIPTIONS_PER_ENTRY`] together.
 pub const SWEPT_MEMBERS: u32 = 11;
+/// Format level from which every entry drops old exactly-once keys. Below it only messages with such a key do.
+pub const SWEPT_KEYS: u32 = 21;
+/// Most keys that one entry sweeps.
+const KEYS_PER_ENTRY: Knob = Knob::new(500, 1);
 /// Most members that one entry removes from shares.
 const MEMBERS_PER_ENTRY: Knob = Knob::new(1000, 1);
 /// Most subscriptions that go at once with their session, and that one entry sweeps. It is not below what an entry adds
@@ -36,6 +41,7 @@ impl ShardState {
             || !self.discarded_subscriptions.is_empty()
             || !self.abandoned.is_empty()
             || !self.deserted.is_empty()
+            || (self.format_level >= SWEPT_KEYS && self.keys.has_old())
     }
 
     pub(super) fn has_bounded_entries(&self) -> bool {
@@ -119,6 +125,9 @@ impl ShardState {
         self.end_abandoned(SESSIONS_PER_ENTRY.get(), rows);
         self.end_memberships(MEMBERS_PER_ENTRY.get(), rows);
         self.sweep_subscriptions();
+        if self.format_level >= SWEPT_KEYS {
+            self.keys.drop_old(KEYS_PER_ENTRY.get(), self.header.time);
+        }
         let mut left = if self.has_bounded_entries() { SLOTS_PER_ENTRY.get() } else { usize::MAX };
         while left > 0
             && let Some((id, mut inbox)) = self.discarded.pop_first()

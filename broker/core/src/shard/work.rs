@@ -75,9 +75,8 @@ impl ShardState {
             Operation::NodeDown { .. } => self.sessions.len() / LOOKS_PER_WORK,
             // The number of keys that they remove is unknown, so they get an entry of their own.
             Operation::ForgetKeys { .. } | Operation::Recover => ENTRY_WORK,
-            // Both write all unreleased packet ids of the session again.
             Operation::BeginQos2 { client, .. } | Operation::Release { client, .. } => {
-                self.session_of(client).map_or(0, |(_, session)| session.receiving.numbers.len() / IDS_PER_WORK)
+                self.ids_written_for(client) / IDS_PER_WORK
             }
             Operation::Pubrec { .. }
             | Operation::WillDue { .. }

@@ -38,7 +38,7 @@ struct Known {
 
 impl FormatLevel {
     /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-    pub(crate) const OWN: u32 = Self::GROUPED_WILLS;
+    pub(crate) const OWN: u32 = Self::RETENTION;
     /// Retained writes have exactly-once keys.
     pub(crate) const RETAINED_KEYS: u32 = 1;
     /// Shards apply `Operation::DropExpired`.
@@ -71,8 +71,8 @@ impl FormatLevel {
     pub(crate) const QOS0_TO_MANY: u32 = 18;
     /// Leaders read `ToShard::Unsent`.
     pub(crate) const UNSENT: u32 = 19;
-    /// Shards number their wills so that consecutive ones share an exactly-once key.
-    const GROUPED_WILLS: u32 = covey_core::shard::GROUPED_WILLS;
+    /// Shards sweep old exactly-once keys, and the retained group applies `Entry::forget_through`.
+    pub(crate) const RETENTION: u32 = covey_core::shard::SWEPT_KEYS;
 
     /// Checks that this version knows a level.
     ///

@@ -424,7 +424,7 @@ impl RetainedMessages {
         let limit = Some(limits.for_entry(&writes, &*self.replica.read().await));
         let time = self.replica.time_for_entry();
         let bounds_expiry = self.format_level.is_at_least(FormatLevel::BOUNDED_EXPIRY);
-        Entry { time, limit, recovered: false, bounds_expiry, writes }.encode()
+        Entry { time, limit, bounds_expiry, writes, ..Entry::default() }.encode()
     }
 
     /// Proposes a batch until it has an outcome or its epoch is over.

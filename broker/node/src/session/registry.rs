@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use covey_codec::QoS;
 use covey_core::capacity::Shrink as _;
@@ -140,6 +141,11 @@ impl Registry {
         let (sessions, seen, key_locks) = Default::default();
         let payloads = Payloads::new(budget.clone());
         Arc::new(Self { filters, retained, observer, sessions, seen, key_locks, budget, scheduler, payloads })
+    }
+
+    /// Forgets the exactly-once keys that are old at this time of the boot-time clock.
+    pub(crate) fn forget_old_keys(&self, now: Duration) {
+        self.seen.lock().forget_old(now);
     }
 
     /// Registers a session. If two connections have the same client id, the one with the older owner epoch is closed.

@@ -3,8 +3,9 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::time::Duration;
 
-use covey_core::dedup::Window;
+use covey_core::dedup::{RETENTION, Window};
 use covey_core::shard::Once;
 
 /// Bytes of a generation: about 14,000 publishers with short client ids.
@@ -31,6 +32,8 @@ struct Generations {
     older: HashMap<Box<str>, Window>,
     /// Bytes that `recent` is charged.
     bytes: usize,
+    /// Time of the first [`Seen::forget_old`] in this generation.
+    since: Option<Duration>,
 }
 
 impl Seen {
@@ -45,6 +48,15 @@ impl Seen {
             self.publishes.is_repeated(once)
         } else {
             self.publishes.has(once)
+        }
+    }
+
+    /// Ends the generations that have lasted for [`RETENTION`]. So an unused key is forgotten after one to two weeks.
+    pub(super) fn forget_old(&mut self, now: Duration) {
+        for kind in [&mut self.publishes, &mut self.wills] {
+            if *kind.since.get_or_insert(now) + RETENTION <= now {
+                kind.rotate();
+            }
         }
     }
 }
@@ -67,10 +79,13 @@ impl Generations {
         let repeated = window.is_repeated(once.number, once.floor);
         self.bytes = self.bytes + NUMBER_BYTES * window.held() - NUMBER_BYTES * before;
         if self.bytes >= GENERATION_BYTES {
-            self.older = std::mem::take(&mut self.recent);
-            self.bytes = 0;
+            self.rotate();
         }
         repeated
+    }
+
+    fn rotate(&mut self) {
+        *self = Self { older: std::mem::take(&mut self.recent), ..Self::default() };
     }
 }
 
@@ -109,6 +124,21 @@ mod tests {
                 assert_eq!(is_repeated(&mut seen, 0, 1), publisher > 10_000);
             }
         }
+    }
+
+    #[test]
+    fn a_key_is_kept_for_a_week_also_after_a_full_generation_and_is_then_forgotten() {
+        let (mut seen, day) = (Seen::default(), |days: u64| Duration::from_hours(24 * days));
+        seen.forget_old(day(0));
+        seen.forget_old(day(6));
+        assert!((0..20_000).all(|publisher| !is_repeated(&mut seen, publisher, 1)));
+        let mut keys_after = |days| {
+            seen.forget_old(day(days));
+            seen.publishes.recent.len() + seen.publishes.older.len()
+        };
+        assert_eq!([7, 13].map(&mut keys_after), [20_000; 2]);
+        assert!((1..20_000).contains(&keys_after(14)) && keys_after(15) > 0);
+        assert_eq!(keys_after(22), 0);
     }
 
     #[test]

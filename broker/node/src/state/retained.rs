@@ -177,7 +177,7 @@ mod tests {
         let (qos, body, refusal) = (covey_codec::QoS::AtLeastOnce, Bytes::from_static(b"body"), Refusal::Temporary);
         let write =
             Write { node, epoch, number, topic, qos, expiry, empty: false, once: None, refusal, token: None, body };
-        Entry { time: replica.time(), limit: None, recovered: false, bounds_expiry: true, writes: vec![write] }
+        Entry { time: replica.time(), bounds_expiry: true, writes: vec![write], ..Entry::default() }
     }
 
     #[test]

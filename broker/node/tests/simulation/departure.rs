@@ -3,13 +3,15 @@
 //! Charges are counted up and down. One that a fault has kept from being counted down stays until the process ends, or in the
 //! replicated state for good, and takes room from all later clients.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use covey_node::{DurableTotals, Durables, MemoryKind, MemoryUse, Node};
+use covey_types::GroupId;
 
 use crate::client::Client;
 use crate::history::count;
-use crate::scheduler::now;
+use crate::scheduler::{now, suspend};
 use crate::world::World;
 
 /// Name of the count of seeds that have ended in this way.
@@ -42,6 +44,34 @@ pub(crate) fn run(world: &mut World) {
         assert!(now() < end, "released: {left:?} after the end of all sessions");
     }
     count(DEPARTURES);
+    outlast_keys(world);
+}
+
+/// Lets days pass, and demands that all groups keep their exactly-once keys and fences for six, and lose them later.
+fn outlast_keys(world: &mut World) {
+    let (before, end) = (keys(world), now() + 2 * LIMIT);
+    let pass = |world: &mut World, hours| {
+        suspend(hours);
+        // Each node looks at the age of its keys every ten seconds.
+        world.run_for(Duration::from_secs(11));
+        world.calm_down();
+        keys(world)
+    };
+    // After this hour each node has noted a log index that follows all keys.
+    pass(world, 1);
+    let kept = pass(world, 6 * 24);
+    assert!(before > 0 && kept >= before, "retention: {kept} of {before} keys and fences are left after six days");
+    while let left @ 1.. = pass(world, 8 * 24) {
+        assert!(now() < end, "released: {left} keys and fences after many weeks");
+    }
+}
+
+/// Counts the rows with exactly-once keys and fences, in each group on one node that leads it.
+fn keys(world: &World) -> usize {
+    let led = world.nodes().flat_map(|node| node.groups_led().map(move |group| (group, node)));
+    let led: BTreeMap<GroupId, &Node> = led.filter(|(group, _)| *group != GroupId::META).collect();
+    let rows = led.into_iter().flat_map(|(group, node)| node.rows(group).unwrap().read_all().unwrap());
+    rows.filter(|(key, _)| matches!(key[0], b'o' | b'f')).count()
 }
 
 /// Names all that a node still holds for clients.

@@ -22,6 +22,8 @@ pub(crate) const TICK: Duration = Duration::from_millis(2);
 static TICKS: AtomicU32 = AtomicU32::new(0);
 /// Boot-time clock of the process that has its turn, in microseconds.
 static BOOT_TIME: AtomicU64 = AtomicU64::new(0);
+/// Hours for which all machines were suspended.
+static SUSPENDED: AtomicU64 = AtomicU64::new(0);
 
 /// Puts the clocks of this thread, of leases and of log lines on simulated time.
 pub(crate) fn install() {
@@ -43,6 +45,11 @@ pub(crate) fn now() -> Duration {
 pub(crate) fn tick() {
     TICKS.fetch_add(1, Ordering::Relaxed);
     assert_eq!(std::os::unix::process::parent_id(), 0, "preload.c is not loaded; name seeds in COVEY_SEEDS");
+}
+
+/// Suspends all machines for some hours, which only their boot-time clocks count.
+pub(crate) fn suspend(hours: u64) {
+    SUSPENDED.fetch_add(hours, Ordering::Relaxed);
 }
 
 /// Returns `true` once in `mean` on average, if it is called at each tick.
@@ -123,7 +130,8 @@ impl Scheduler {
 
     /// Makes the clock of leases that of this process.
     fn set_boot_time(&self) {
-        let time = Duration::from_hours(self.rate.into()) + now() * self.rate / 100;
+        let time =
+            Duration::from_hours(u64::from(self.rate) + SUSPENDED.load(Ordering::Relaxed)) + now() * self.rate / 100;
         BOOT_TIME.store(time.as_micros().try_into().unwrap(), Ordering::Relaxed);
     }
 }

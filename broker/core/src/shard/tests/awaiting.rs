@@ -36,6 +36,33 @@ fn a_deep_topic_is_matched_once_however_many_sessions_await_retained_messages() 
     }
 }
 
+/// Returns how many of the 40 overlapping filters of each session note a live copy.
+fn notes_of_each(level: u32, sessions: u64) -> BTreeSet<usize> {
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level });
+    for number in 1..=sessions {
+        let Operation::Claim(claim) = claim(&number.to_string(), 60, number) else { unreachable!() };
+        shard.apply(Operation::Claim(Claim { limits: Limits { subscriptions: 40, ..LIMITS }, ..claim }));
+        for levels in 0..40 {
+            shard.subscribe(
+                &number.to_string(),
+                OwnerEpoch::new(number),
+                &("a/".repeat(levels) + "#"),
+                QoS::AtLeastOnce,
+            );
+        }
+    }
+    shard.publish_retained(&"a/".repeat(40), Some(1));
+    shard.state.sessions().map(|(_, session)| session.live_copies()).collect()
+}
+
+#[test]
+fn many_sessions_note_a_live_copy_for_a_part_of_their_overlapping_filters() {
+    let notes = [2, 128, 300].map(|sessions| notes_of_each(BOUNDED_OVERLAP, sessions));
+    assert_eq!(notes, [40, 16, 8].map(|count| BTreeSet::from([count])));
+    assert_eq!(notes_of_each(BOUNDED_OVERLAP - 1, 128), [40].into(), "as earlier versions do");
+}
+
 proptest! {
     #[test]
     fn a_live_copy_is_noted_for_exactly_the_awaited_filters_that_match(

@@ -14,7 +14,7 @@ impl Shard {
     }
 
     /// Applies an entry, and returns the number of its changes and their bytes.
-    fn cost(&mut self, operations: Vec<Operation>) -> (usize, usize) {
+    pub(super) fn cost(&mut self, operations: Vec<Operation>) -> (usize, usize) {
         let mut rows = Metered { rows: &mut self.rows, changes: 0, bytes: 0 };
         self.state.apply(Entry { time: self.time, operations }, &mut rows);
         (rows.changes, rows.bytes)
@@ -28,7 +28,7 @@ impl Shard {
         claimed.owner
     }
 
-    fn rows_of(&self, kind: u8) -> usize {
+    pub(super) fn rows_of(&self, kind: u8) -> usize {
         self.rows.keys().filter(|key| key[0] == kind).count()
     }
 }
@@ -68,6 +68,26 @@ fn the_sessions_of_a_node_that_is_down_are_ended_by_many_entries() {
     }
     let most = sweep(&mut shard, Operation::NodeDown { node: NodeId::new(1), epoch: NodeEpoch::new(1) }, b's');
     assert!(most < 2500, "{most}");
+}
+
+#[test]
+fn keys_that_were_unused_for_a_week_are_removed_by_many_entries_without_further_messages() {
+    let [mut earlier, mut shard] = [SWEPT_KEYS - 1, SWEPT_KEYS].map(|level| {
+        let mut shard = Shard::default();
+        shard.apply(Operation::Upgrade { level });
+        shard.cost(
+            (0..3000).map(|key| Operation::Refuse(Once { key: key.to_string().into(), number: 1, floor: 1 })).collect(),
+        );
+        shard.time += 168 * 3600 * 1000;
+        shard.apply(Operation::Sweep);
+        assert_eq!(shard.rows_of(b'o'), 3000);
+        shard.time += 1;
+        shard.apply(Operation::Sweep);
+        shard
+    });
+    assert!(shard.state.needs_sweep() && sweep(&mut shard, Operation::Sweep, b'o') < 600);
+    assert!(!shard.state.needs_sweep() && shard.state.key_bytes() == 0);
+    assert!(earlier.cost(Vec::new()).0 == 1 && !earlier.state.needs_sweep(), "as earlier versions do");
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod memory;
 mod recover;
 mod refusals;
 mod share;
+mod unreleased;
 mod users;
 
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;

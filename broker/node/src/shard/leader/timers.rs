@@ -19,7 +19,7 @@ use crate::state::ShardReplica;
 const ENTRY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Milliseconds after which an idle shard commits its time while a will is delayed.
 const WILL_TIME_STEP: u64 = 2_000;
-/// The same while only sessions or messages can expire.
+/// The same while only sessions, messages or exactly-once keys can expire.
 const EXPIRY_TIME_STEP: u64 = 60_000;
 /// Most operations for due sessions that are queued or in flight. Claims and publishes wait behind them.
 const DUE_SLICE: Knob = Knob::new(1024, 1);
@@ -73,7 +73,7 @@ fn push_slice(batch: &mut Batch, mut slice: Vec<Operation>) {
 fn is_time_due(state: &ShardState, now: u64) -> bool {
     let idle = now.saturating_sub(state.time());
     if idle >= EXPIRY_TIME_STEP {
-        return state.index_bytes() > 0 || state.has_offline_session();
+        return state.index_bytes() > 0 || state.has_offline_session() || state.key_bytes() > 0;
     }
     idle >= WILL_TIME_STEP && state.has_delayed_will()
 }
@@ -243,6 +243,14 @@ mod tests {
             assert_eq!(state.wills_after(0).count(), DUE_SLICE.get() + 1, "{now}");
         }
         assert_eq!(state.sessions().count(), 0);
+    }
+
+    #[test]
+    fn an_idle_shard_commits_its_time_while_it_has_exactly_once_keys() {
+        let mut state = ShardState::default();
+        assert!(!is_time_due(&state, EXPIRY_TIME_STEP));
+        apply(&mut state, 0, vec![Operation::Refuse(Once { key: "q:c:1".into(), number: 1, floor: 1 })]);
+        assert_eq!([EXPIRY_TIME_STEP - 1, EXPIRY_TIME_STEP].map(|now| is_time_due(&state, now)), [false, true]);
     }
 
     #[test]
