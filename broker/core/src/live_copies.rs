@@ -81,8 +81,16 @@ impl LiveIndexes {
     /// Returns whether a retained message is newer than every live copy of its topic that was noted. A message without
     /// an index counts as older than any live copy.
     pub fn is_newer(&self, topic: &str, index: Option<u64>) -> bool {
-        let known = self.search(topic).ok().and_then(|place| self.highest.get(place));
-        known.is_none_or(|(_, highest)| index > Some(*highest))
+        self.highest(topic).is_none_or(|highest| index > Some(highest))
+    }
+
+    /// Returns whether a live copy of the topic is newer than the retained message with this index.
+    pub(crate) fn has_newer(&self, topic: &str, index: Option<u64>) -> bool {
+        self.highest(topic) > index
+    }
+
+    fn highest(&self, topic: &str) -> Option<u64> {
+        self.highest.get(self.search(topic).ok()?).map(|(_, highest)| *highest)
     }
 }
 
@@ -136,6 +144,8 @@ mod tests {
             }
             let obsolete = copies.iter().any(|(copied, at)| *copied == topic && *at >= index);
             prop_assert_eq!(live.is_newer(TOPICS[topic], Some(index)), !obsolete);
+            let replaced = copies.iter().any(|(copied, at)| *copied == topic && *at > index);
+            prop_assert_eq!(live.has_newer(TOPICS[topic], Some(index)), replaced);
             let is_copied = copies.iter().any(|(copied, _)| *copied == topic);
             prop_assert_eq!(live.is_newer(TOPICS[topic], None), !is_copied);
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use covey_codec::QoS;
 use covey_core::shard::{
-    BOUNDED_OVERLAP, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
+    COMMON_NOTES, Claim, ENTRY_WORK, Enqueue, Entry, FILTERS_PER_OPERATION, Limits, Operation, Options, Publication,
     SenderSeq, ShardState, Subscription, WantRetained,
 };
 use covey_types::{ConnectionId, InboxSeq, NodeEpoch, NodeId, OwnerEpoch};
@@ -117,7 +117,7 @@ fn measure(what: &str, load: impl Fn(usize) -> (Vec<Vec<Operation>>, Vec<Operati
         [(usize::MAX, usize::MAX), (FILTERS_PER_OPERATION, ENTRY_WORK)].map(|(part, most_work)| {
             let mut rounds: [_; 5] = std::array::from_fn(|_| {
                 let (mut state, (preparation, measured)) = (ShardState::default(), load(part));
-                apply(&mut state, vec![Operation::Upgrade { level: BOUNDED_OVERLAP }], ENTRY_WORK);
+                apply(&mut state, vec![Operation::Upgrade { level: COMMON_NOTES }], ENTRY_WORK);
                 apply(&mut state, preparation.concat(), ENTRY_WORK);
                 apply(&mut state, measured, most_work)
             });

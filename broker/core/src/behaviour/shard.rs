@@ -42,6 +42,9 @@ pub(super) fn checksum(level: u32, replica: Replica) -> u64 {
     if level >= crate::shard::BOUNDED_OVERLAP {
         log.overlapping_filters();
     }
+    if level >= crate::shard::COMMON_NOTES {
+        log.retained_behind_common_notes();
+    }
     log.trace.checksum
 }
 
@@ -291,6 +294,29 @@ impl Log {
             self.apply(vec![subscribe, Operation::Enqueue(Enqueue { sender, publication })]);
         }
         assert!(self.state.session_of("identified").unwrap().1.inbox.has_missed());
+    }
+
+    /// Sessions of [`Self::overlapping_filters`] get retained messages of all ages, and then await nothing more or end.
+    fn retained_behind_common_notes(&mut self) {
+        // It matches only one filter of each.
+        let (topic, qos, retained_index) = ("o/x".into(), QoS::AtLeastOnce, Some(3));
+        let publication = Publication { topic, qos, retained_index, once: None, ..self.publication() };
+        let sender = SenderSeq { node: NodeId::new(12), epoch: NodeEpoch::FIRST, number: 3, floor: 0 };
+        self.apply(vec![Operation::Enqueue(Enqueue { sender, publication })]);
+        for client in (60..80).map(|session| format!("o{session}")) {
+            let owner = self.state.session_of(&client).unwrap().1.profile.owner;
+            let filters = self.state.awaiting(&client, owner);
+            for filter in filters.into_iter().take(self.random.pick([3, 100])) {
+                let (topic, retained_index) = ("o/".repeat(32).into(), Some(1 + self.random.below(3)));
+                let messages = vec![Publication { topic, retained_index, once: None, ..self.publication() }];
+                let client = client.as_str().into();
+                self.apply(vec![Operation::DeliverRetained { client, owner, filter, messages, last: true }]);
+            }
+            if self.random.one_in(2) {
+                let expiry = self.random.pick([None, Some(0)]);
+                self.apply(vec![Operation::End(End { client: client.into(), owner, expiry, drop_will: true })]);
+            }
+        }
     }
 
     /// A retained message matches more awaited filters than it is noted for: of a few sessions, and then of many.

@@ -15,6 +15,8 @@ use crate::rows::{self, Rows};
 
 /// Format level from which a shard knows the last claim of each node, and [`Operation::Withdraw`](super::Operation::Withdraw).
 pub const ORDERED_CLAIMS: u32 = 3;
+/// Format level from which a withdrawal removes the session that its claim has created.
+pub const WITHDRAWN_SESSIONS: u32 = 22;
 
 impl ShardState {
     /// Applies [`Operation::Claim`](super::Operation::Claim).
@@ -75,10 +77,9 @@ impl ShardState {
     /// Applies [`Operation::Withdraw`](super::Operation::Withdraw).
     pub(super) fn withdraw(&mut self, client: Box<str>, holder: Holder, rows: &mut dyn Rows) -> Outcome {
         let profile = self.session_of(&client).map(|(_, session)| &session.profile);
-        match profile.filter(|profile| profile.holder == Some(holder)).map(|profile| profile.owner) {
-            Some(owner) => self.end(&End { client, owner, expiry: None, drop_will: true }, rows),
-            None => Outcome::Stale,
-        }
+        let Some(profile) = profile.filter(|profile| profile.holder == Some(holder)) else { return Outcome::Stale };
+        let keeps_session = profile.present || self.format_level < WITHDRAWN_SESSIONS;
+        self.end(&End::of_refused(client, profile.owner, keeps_session), rows)
     }
 
     /// Claims an existing session: resumes it if it outlasts its connection and Clean Start is 0, else replaces it.
@@ -137,6 +138,7 @@ impl ShardState {
             subscriptions: BTreeMap::new(),
             dup_below: InboxSeq::FIRST,
             created_by: owner,
+            has_inline_filters: false,
         });
         let answer = claimed(&session, 0);
         self.insert_session(id, session);

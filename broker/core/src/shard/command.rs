@@ -159,7 +159,8 @@ pub enum Operation {
     ///
     /// Proposed by the leader once all members have that level. Outcome: [`Outcome::Done`].
     Upgrade { level: u32 },
-    /// Ends a connection whose claim has no answer and is no longer repeated, without its will.
+    /// Ends a connection whose claim has no answer and is no longer repeated, without its will. From format level 22 on it
+    /// also removes the session if that claim has created it.
     ///
     /// Sent by the node of the connection. Outcomes: [`Outcome::Done`], or `Stale` if it does not hold the session.
     Withdraw { client: Box<str>, holder: Holder },
@@ -262,6 +263,12 @@ pub struct End {
 }
 
 impl End {
+    /// Returns the end of a connection whose claim was applied and whose CONNECT is refused. It leaves no will, and no session unless that was
+    /// `present` before. The client's next CONNACK would otherwise report a session, and the client might never subscribe.
+    pub fn of_refused(client: Box<str>, owner: OwnerEpoch, present: bool) -> Self {
+        Self { client, owner, expiry: (!present).then_some(0), drop_will: true }
+    }
+
     /// Returns whether the end may wait for the publishes of its connection, so that its will follows them. One that drops the will or
     /// changes the expiry must not: the client's next claim could come first, and the shard would then ignore the end.
     pub fn may_wait(&self) -> bool {

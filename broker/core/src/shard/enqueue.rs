@@ -200,7 +200,9 @@ impl ShardState {
         let Some(options) = session.profile.subscriptions.get(filter).copied() else { return Outcome::Known(false) };
         let Some(awaited) = session.awaiting.get(filter) else { return Outcome::Known(false) };
         let position = messages.last().filter(|_| keeps_position && !last).map(|message| message.topic.clone());
-        messages.retain(|message| awaited.live.is_newer(&message.topic, message.retained_index));
+        messages.retain(|message| {
+            awaited.live.is_newer(&message.topic, message.retained_index) && !session.awaiting.is_replaced(message)
+        });
         if last {
             self.change_awaiting(id, |awaiting| awaiting.remove(filter));
         } else if let Some(topic) = position {

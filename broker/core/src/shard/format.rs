@@ -35,6 +35,7 @@ fn a_shard_keeps_its_bytes() {
     bounded_entries(&mut samples);
     user_quotas(&mut samples);
     paged_packet_ids(&mut samples);
+    common_notes(&mut samples);
     samples.compare(include_str!("format.txt"));
 }
 
@@ -253,6 +254,7 @@ fn rows(samples: &mut Samples) {
         ]),
         dup_below: InboxSeq::new(1056),
         created_by: OwnerEpoch::new(1057),
+        has_inline_filters: false,
     };
     samples.add("row.s", &profile);
     samples.add("row.s.offline", &Profile { holder: None, durable: true, will: None, ..profile });
@@ -366,5 +368,25 @@ fn paged_packet_ids(samples: &mut Samples) {
     let (operations, mut rows) = (first.into_iter().chain((1100..1166).map(begin)).collect(), BTreeMap::new());
     ShardState::default().apply(Entry { time: 0, operations }, &mut rows);
     rows.retain(|key, _| key.starts_with(b"r"));
+    stored(samples, "shard", &rows);
+}
+
+fn common_notes(samples: &mut Samples) {
+    let options = Options { qos: QoS::AtLeastOnce, no_local: false, retain_as_published: false, identifier: None };
+    let one =
+        |levels| Subscription { filter: ("a/".repeat(levels) + "#").into(), options, retained: WantRetained::Always };
+    let (client, owner, subscriptions) = ("client".into(), OwnerEpoch::FIRST, (0..9).map(one).collect());
+    let publication = Publication { topic: "a/".repeat(9).into(), once: None, ..publication() };
+    let sender = SenderSeq { node: NodeId::new(1), epoch: NodeEpoch::FIRST, number: 1, floor: 0 };
+    let operations = vec![
+        Operation::Upgrade { level: COMMON_NOTES },
+        Operation::Claim(claim()),
+        Operation::Subscribe { client, owner, subscriptions },
+        Operation::Enqueue(Enqueue { sender, publication }),
+    ];
+    let mut rows = BTreeMap::new();
+    ShardState::default().apply(Entry { time: 0, operations }, &mut rows);
+    rows.retain(|key, _| key.starts_with(b"y"));
+    assert_eq!(rows.len(), 1);
     stored(samples, "shard", &rows);
 }

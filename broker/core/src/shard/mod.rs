@@ -19,6 +19,7 @@ mod enqueue;
 mod keys;
 mod popular;
 mod quota;
+mod rare;
 mod recover;
 mod restore;
 mod session;
@@ -35,9 +36,9 @@ mod work;
 
 pub use crate::subscriptions::Options;
 pub use acknowledge::REPEATED_QOS2;
-pub use awaiting::BOUNDED_OVERLAP;
+pub use awaiting::{BOUNDED_OVERLAP, COMMON_NOTES};
 pub use bodies::{Body, Expired};
-pub use claim::ORDERED_CLAIMS;
+pub use claim::{ORDERED_CLAIMS, WITHDRAWN_SESSIONS};
 pub use command::{
     Claim, Claimed, End, Enqueue, Entry, Join, Once, Operation, Outcome, Publication, SenderSeq, Subscribed,
     Subscription, WantRetained, Will,

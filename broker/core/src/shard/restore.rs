@@ -15,6 +15,7 @@
 //! | `q`, session | QoS 2 packet ids that its client has not released (`Receiving`) |
 //! | `r`, session, page | further ones, by the high byte of the packet id (`Numbers`) |
 //! | `a`, session | subscriptions that await retained messages (`Awaiting`); replaced by `u` |
+//! | `y`, session | live copies that are noted for all subscriptions that await retained messages (`LiveIndexes`) |
 //! | `w`, number | a will that is due (`Will`) |
 //! | `p`, node | the last number that the node sent (`Sender`) |
 //! | `c`, node | epoch and connection of the last claim of the node |
@@ -60,9 +61,10 @@ impl ShardState {
         }
         for id in dirty.receiving {
             if let Some(session) = self.sessions.get(&id) {
-                rows.put(rows::key(b'q', &[id]), rows::encode(&session.receiving));
+                rows.put(rows::key(b'q', &[id]), rows::encode(&*session.receiving));
             }
         }
+        dirty.common_notes.into_iter().for_each(|id| self.write_common_notes(id, rows));
         for node in dirty.senders {
             if let Some(sender) = self.senders.get(&node) {
                 rows.put(rows::key(b'p', &[node.get()]), rows::encode(sender));
@@ -79,7 +81,7 @@ impl ShardState {
         let mut inline = BTreeSet::new();
         for (id, filter) in changed {
             match self.sessions.get(&id) {
-                Some(session) if self.has_bounded_entries() && !session.has_inline_filters => {
+                Some(session) if self.has_bounded_entries() && !session.profile.has_inline_filters => {
                     session.write_subscription(id, &filter, rows);
                 }
                 None if self.has_bounded_entries() => self.write_discarded_subscription(id, &filter, rows),
@@ -100,17 +102,17 @@ impl ShardState {
     fn write_profile(&mut self, id: SessionId, rows: &mut dyn Rows) {
         let writes_inline = !self.has_bounded_entries();
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        if session.has_inline_filters {
+        if session.profile.has_inline_filters {
             rows.delete(rows::key(b'a', &[id]));
         }
         if writes_inline {
             if !session.awaiting.is_empty() {
-                rows.put(rows::key(b'a', &[id]), rows::encode(&session.awaiting));
+                rows.put(rows::key(b'a', &[id]), rows::encode(&*session.awaiting));
             }
-            session.has_inline_filters = !session.profile.subscriptions.is_empty();
+            session.profile.has_inline_filters = !session.profile.subscriptions.is_empty();
             return rows.put(rows::key(b's', &[id]), rows::encode(&session.profile));
         }
-        if std::mem::take(&mut session.has_inline_filters) {
+        if std::mem::take(&mut session.profile.has_inline_filters) {
             for filter in session.profile.subscriptions.keys() {
                 session.write_subscription(id, filter, rows);
             }
@@ -120,7 +122,7 @@ impl ShardState {
         session.profile.subscriptions = subscriptions;
     }
 
-    /// Restores the state from all rows; slots must come in key order. Effects are not repeated: a new leader derives
+    /// Restores the state from all rows; they must come in key order. Effects are not repeated: a new leader derives
     /// its work from the state.
     ///
     /// # Errors
@@ -197,7 +199,7 @@ impl ShardState {
             session.profile.subscriptions.insert(filter.into(), options);
             session.filter_bytes += filter.len();
             if let Some((live, after)) = awaited {
-                session.awaiting.insert(filter.into(), Awaited { live, after });
+                session.awaiting.make_mut().insert(filter.into(), Awaited { live, after });
             }
         } else {
             self.discarded_subscriptions.entry(id).or_default().insert(filter.into(), options);
@@ -240,14 +242,16 @@ impl ShardState {
             }
             b'u' => self.restore_subscription(key, value)?,
             b'j' => self.restore_member(key, value)?,
-            b'q' => self.session_mut(one()?, kind)?.receiving = rows::decode::<Receiving>(kind, value)?,
+            b'q' => *self.session_mut(one()?, kind)?.receiving.make_mut() = rows::decode::<Receiving>(kind, value)?,
             b'r' => {
-                let [id, _] = rows::numbers(key).filter(|[id, _]| self.sessions.contains_key(id)).ok_or(unreadable)?;
+                let [id, _] = rows::numbers(key).ok_or(unreadable)?;
+                self.session_mut(id, kind)?;
                 for (packet, number) in rows::decode::<Numbers>(kind, value)? {
                     self.pages.insert(id, packet, number);
                 }
             }
-            b'a' => self.session_mut(one()?, kind)?.awaiting = rows::decode::<Awaiting>(kind, value)?,
+            b'a' => *self.session_mut(one()?, kind)?.awaiting.make_mut() = rows::decode::<Awaiting>(kind, value)?,
+            b'y' => self.session_mut(one()?, kind)?.awaiting.make_mut().set_common(Some(rows::decode(kind, value)?)),
             _ => return Err(unreadable),
         }
         Ok(())

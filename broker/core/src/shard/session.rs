@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::awaiting::Awaiting;
 use super::command::Will;
+use super::rare::Rare;
 use super::slots::{Removed, Slots};
 use super::unreleased::Receiving;
 use crate::rows;
@@ -72,6 +73,9 @@ pub struct Profile {
     /// Owner epoch of the claim that created the session. Distinguishes its QoS 2 numbers from those of an earlier
     /// session with the same client id.
     pub created_by: OwnerEpoch,
+    /// True while the subscriptions are stored in the rows `s` and `a`, as below format level 4, and not in rows `u`.
+    #[serde(skip)]
+    pub(super) has_inline_filters: bool,
 }
 
 /// Value of a row `i`: a message in an inbox.
@@ -135,20 +139,19 @@ pub struct Session {
     /// Messages that wait for the client.
     pub inbox: Inbox,
     /// QoS 2 publishes from the client that are not released.
-    pub(super) receiving: Receiving,
+    pub(super) receiving: Rare<Receiving>,
     /// Subscriptions that await their retained messages.
-    pub(super) awaiting: Awaiting,
+    pub(super) awaiting: Rare<Awaiting>,
     /// Bytes of all its filters.
     pub(super) filter_bytes: usize,
-    /// True while its subscriptions are stored in its rows `s` and `a`, as below format level 4, and not in rows `u`.
-    pub(super) has_inline_filters: bool,
 }
 
 impl Session {
-    pub(super) fn new(profile: Profile) -> Self {
+    pub(super) fn new(mut profile: Profile) -> Self {
         let filter_bytes = profile.subscriptions.keys().map(|filter| filter.len()).sum();
-        let (has_inline_filters, (inbox, receiving, awaiting)) = (filter_bytes > 0, Default::default());
-        Self { profile, inbox, receiving, awaiting, filter_bytes, has_inline_filters }
+        profile.has_inline_filters = filter_bytes > 0;
+        let (inbox, receiving, awaiting) = Default::default();
+        Self { profile, inbox, receiving, awaiting, filter_bytes }
     }
 
     /// Returns the bytes of all its filters.

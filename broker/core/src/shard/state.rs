@@ -10,7 +10,7 @@ use covey_codec::QoS;
 use covey_types::{ConnectionId, NodeEpoch, NodeId, OwnerEpoch};
 use serde::{Deserialize, Serialize};
 
-use super::awaiting::Awaited;
+use super::awaiting::{Awaited, Awaiting};
 use super::bodies::Bodies;
 use super::command::{End, Entry, Operation, Outcome, Subscribed, Subscription, WantRetained, Will};
 use super::keys::Keys;
@@ -162,6 +162,8 @@ pub(super) struct Dirty {
     pub(super) receiving: BTreeSet<SessionId>,
     /// Changed subscriptions, by session and filter (rows `u`).
     pub(super) subscriptions: BTreeSet<(SessionId, Box<str>)>,
+    /// Changed common notes of live copies (rows `y`).
+    pub(super) common_notes: BTreeSet<SessionId>,
     /// Changed senders (rows `p`).
     pub(super) senders: BTreeSet<NodeId>,
 }
@@ -296,9 +298,9 @@ impl ShardState {
     /// Removes a session with its rows; a will that is left is queued, since the session's end makes it due (MQTT 5,
     /// section 3.1.3.2.2).
     pub(super) fn remove_session(&mut self, id: SessionId, rows: &mut dyn Rows) {
+        self.change_awaiting(id, |awaiting| *awaiting = Awaiting::default());
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.timers.update(id, None);
-        self.note_bytes -= session.awaiting.bytes();
         self.unreleased -= session.receiving.numbers.len() + self.pages.remove_all(id);
         self.session_bytes -= session.profile.session_bytes();
         self.clients.remove(&session.profile.client);
@@ -311,7 +313,7 @@ impl ShardState {
         }
         self.queue_will(session.profile.will.take(), rows);
         self.end_inbox(id, session.profile.client, session.inbox);
-        self.discard_subscriptions(id, session.profile.subscriptions, session.has_inline_filters);
+        self.discard_subscriptions(id, session.profile.subscriptions, session.profile.has_inline_filters);
         for kind in [b's', b'n', b'q', b'a'] {
             rows.delete(rows::key(kind, &[id]));
         }

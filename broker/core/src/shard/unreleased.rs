@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::acknowledge::REPEATED_QOS2;
 use super::command::Outcome;
+use super::rare::Unused;
 use super::session::SessionId;
 use super::state::ShardState;
 use crate::rows::{self, Rows};
@@ -33,6 +34,10 @@ pub(super) struct Receiving {
     pub(super) last: u64,
     /// Publishes that are not released, except those in [`Pages`].
     pub(super) numbers: Numbers,
+}
+
+impl Unused for Receiving {
+    const UNUSED: &'static Self = &Self { last: 0, numbers: Numbers::new() };
 }
 
 /// The packet ids that have found no room in the rows of their sessions. Few sessions have any.
@@ -142,7 +147,7 @@ impl ShardState {
 
     /// Gives a new packet id the next number of its session, and returns that; `None` for an unknown session.
     fn reserve(&mut self, id: SessionId, packet: u16) -> Option<u64> {
-        let receiving = &mut self.sessions.get_mut(&id)?.receiving;
+        let receiving = self.sessions.get_mut(&id)?.receiving.make_mut();
         receiving.last += 1;
         if receiving.numbers.len() < INLINE_IDS.get() || self.format_level < PAGED_PACKET_IDS {
             receiving.numbers.insert(packet, receiving.last);
@@ -158,7 +163,8 @@ impl ShardState {
     /// Applies [`Operation::Release`](super::command::Operation::Release).
     pub(super) fn release(&mut self, client: &str, owner: OwnerEpoch, packet: u16) -> Outcome {
         let Some((id, session)) = self.held(client, owner) else { return Outcome::Stale };
-        let known = session.receiving.numbers.remove(&packet).is_some() || self.pages.remove(id, packet);
+        let inline = session.receiving.used_mut().and_then(|receiving| receiving.numbers.remove(&packet));
+        let known = inline.is_some() || self.pages.remove(id, packet);
         self.unreleased -= usize::from(known);
         self.dirty.receiving.insert(id);
         Outcome::Known(known)
@@ -168,7 +174,8 @@ impl ShardState {
     pub(super) fn forget_unreleased(&mut self) {
         for (id, session) in &mut self.sessions {
             self.pages.remove_all(*id);
-            if !std::mem::take(&mut session.receiving.numbers).is_empty() {
+            if session.receiving.used_mut().is_some_and(|receiving| !std::mem::take(&mut receiving.numbers).is_empty())
+            {
                 self.dirty.receiving.insert(*id);
             }
         }

@@ -99,7 +99,8 @@ impl Sessions for NodeSessions {
         // The messages and the will of the former connection may have been stored as hints before the claim was answered.
         if timeout_at(until.max(Instant::now() + BARRIER_TIMEOUT), context.handoff.barrier(epoch)).await.is_err() {
             debug!(client_id = client_id(), "refused: this node has not caught up with meta in time");
-            connected.session.end(Ended { drop_will: true, expiry: None });
+            // Like `End::of_refused`, it leaves no will and no new session.
+            connected.session.end(Ended { drop_will: true, expiry: (!claimed.present).then_some(Duration::ZERO) });
             return Err(ReasonCode::ServerUnavailable);
         }
         context.open_shares(&connected.session.local);
@@ -176,8 +177,7 @@ impl NodeSessions {
         if !is_withdrawn && answered.is_err() {
             self.0.tasks.spawn("late claim", async move {
                 if let Ok(Outcome::Claimed(claimed)) = pending.answer.await {
-                    let end = End { client, owner: claimed.owner, expiry: None, drop_will: true };
-                    drop(shard.call(Operation::End(end)));
+                    drop(shard.call(Operation::End(End::of_refused(client, claimed.owner, claimed.present))));
                 }
             });
         }

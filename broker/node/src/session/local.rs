@@ -222,6 +222,6 @@ mod tests {
     fn the_allocations_of_an_idle_connection_keep_their_size_classes() {
         let sizes =
             [size_of::<LocalSession>(), size_of::<Mutex<PublishQueue>>(), size_of::<covey_core::shard::Session>()];
-        assert!(sizes.iter().zip([384 - 16, 128 - 16, 320]).all(|(size, most)| *size <= most), "{sizes:?}");
+        assert!(sizes.iter().zip([384 - 16, 128 - 16, 256]).all(|(size, most)| *size <= most), "{sizes:?}");
     }
 }

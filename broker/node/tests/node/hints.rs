@@ -191,7 +191,9 @@ async fn a_node_that_cannot_catch_up_refuses_a_connect_without_its_will() {
     let answer = within("CONNACK", scene.cluster.sessions(2).connect(device.clone())).await;
     assert_eq!(answer.err(), Some(ReasonCode::ServerUnavailable));
     scene.cluster.links().heal();
-    publish(&scene.cluster.admit(2, device).await.session, message("state", "second")).await;
+    let device = scene.cluster.admit(2, device).await;
+    assert!(!device.session_present, "the refused CONNECT has left a session");
+    publish(&device.session, message("state", "second")).await;
     scene.expect(&["first", "second"]).await;
 }
 

@@ -119,7 +119,7 @@ async fn a_will_reaches_a_distant_subscriber_before_the_next_connection_publishe
     assert_eq!([take(&mut watcher).await, take(&mut watcher).await], ["offline", "online"]);
 }
 
-/// A connected device whose will, which node 2 publishes, has to follow 2 s of other messages to its watcher.
+/// A connected device whose will, which node 2 publishes, has to follow seconds of other messages to its watcher.
 struct Backlog {
     watcher: Connected<NodeSession>,
     former: Connected<NodeSession>,
@@ -127,12 +127,12 @@ struct Backlog {
 }
 
 impl Backlog {
-    async fn new(cluster: &TestCluster) -> Self {
+    async fn new(cluster: &TestCluster, seconds: usize) -> Self {
         let watcher = cluster.admit(1, request("watcher", 0)).await;
         subscribe(&watcher.session, live_state()).await;
         let (former, publisher) = (cluster.admit(0, device()).await, cluster.admit(2, request("publisher", 0)).await);
         cluster.links().throttle(100_000);
-        (0..20).for_each(|_| drop(publisher.session.publish(message(STATE, &"x".repeat(10_000)), None)));
+        (0..10 * seconds).for_each(|_| drop(publisher.session.publish(message(STATE, &"x".repeat(10_000)), None)));
         Self { watcher, former, _publisher: publisher }
     }
 
@@ -151,17 +151,34 @@ impl Backlog {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_will_behind_a_long_backlog_reaches_its_subscriber_before_the_next_connection_publishes() {
     let cluster = one_shard::cluster(keep_clients).await;
-    assert_eq!(Backlog::new(&cluster).await.states_before_online(&cluster).await, ["offline"]);
+    assert_eq!(Backlog::new(&cluster, 2).await.states_before_online(&cluster).await, ["offline"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connect_that_is_repeated_while_its_connack_waits_for_a_will_leaves_no_will() {
     let cluster = one_shard::cluster(keep_clients).await;
-    let (mut backlog, sessions) = (Backlog::new(&cluster).await, cluster.sessions(2).clone());
+    let (mut backlog, sessions) = (Backlog::new(&cluster, 2).await, cluster.sessions(2).clone());
     let abandoned = tokio::spawn(async move { sessions.connect(device()).await.map(drop) });
     assert!(matches!(within("the takeover", backlog.former.events.recv()).await, Some(Event::Close(_))));
     assert_eq!(backlog.states_before_online(&cluster).await, ["offline"]);
     assert_eq!(abandoned.await.unwrap(), Err(ReasonCode::ServerUnavailable));
+}
+
+/// A client that is told of a session may never subscribe.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connect_that_is_refused_while_its_connack_waits_for_a_will_leaves_no_new_session() {
+    for is_overtaken in [true, false] {
+        let mut cluster = one_shard::cluster(keep_clients).await;
+        let mut backlog = Backlog::new(&cluster, if is_overtaken { 2 } else { 7 }).await;
+        let (sessions, anew) = (cluster.sessions(2).clone(), ConnectRequest { clean_start: true, ..device() });
+        let refused = tokio::spawn(async move { sessions.connect(anew).await.map(drop) });
+        assert!(matches!(within("the takeover", backlog.former.events.recv()).await, Some(Event::Close(_))));
+        until("the CONNECT has timed out", || is_overtaken || refused.is_finished()).await;
+        let next = cluster.admit(if is_overtaken { 0 } else { 2 }, device()).await;
+        assert_eq!(refused.await.unwrap(), Err(ReasonCode::ServerUnavailable));
+        assert!(!next.session_present, "overtaken: {is_overtaken}");
+        cluster.stop_all().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -73,6 +73,18 @@ fn a_withdrawn_claim_leaves_the_session_offline_and_no_will() {
 }
 
 #[test]
+fn a_withdrawn_claim_leaves_no_session_that_it_has_created_and_keeps_one_that_it_has_resumed() {
+    let mut shard = Shard::default();
+    shard.apply(Operation::Upgrade { level: WITHDRAWN_SESSIONS });
+    shard.claim("c", 60, 1);
+    assert_eq!(shard.apply(withdrawal("c", 1)), Outcome::Done);
+    assert!(!shard.claim("c", 60, 2).present);
+    shard.claim("c", 60, 3);
+    assert_eq!(shard.apply(withdrawal("c", 3)), Outcome::Done);
+    assert!(shard.claim("c", 60, 4).present);
+}
+
+#[test]
 fn only_a_claim_that_would_be_granted_takes_a_session_from_its_holder() {
     let of = |node, connection| {
         let Operation::Claim(claim) = claim("c", 60, connection) else { unreachable!() };

@@ -345,7 +345,7 @@ impl<K: Ord, V> Tree<K, V> {
     }
 
     /// Returns the filters that match `name` and have a key that `is_wanted`.
-    pub fn matching_filters(&self, name: &Name<impl AsRef<str>>, is_wanted: impl Fn(&K) -> bool) -> BTreeSet<Vec<u8>> {
+    pub fn matching_filters(&self, name: &Name<impl AsRef<str>>, is_wanted: impl Fn(&K) -> bool) -> BTreeSet<String> {
         let has_wanted = |values: Option<&BTreeMap<K, V>>| values.is_some_and(|values| values.keys().any(&is_wanted));
         // The path has a slash behind each label. `ends` has its length at the root and at each further node.
         let (mut filters, mut path, mut ends) = (BTreeSet::new(), Vec::new(), Vec::new());
@@ -364,7 +364,8 @@ impl<K: Ord, V> Tree<K, V> {
                 filters.insert([path.as_slice(), b"#"].concat());
             }
         });
-        filters
+        // Each path has the bytes of a filter's text, so none fails to convert.
+        filters.into_iter().flat_map(String::from_utf8).collect()
     }
 
     /// Visits the nodes on the paths that match `name`, depth first. Returns the steps that it took.

@@ -66,7 +66,7 @@ proptest! {
             naive.sort_unstable();
             prop_assert_eq!(matched(&tree, &name), naive, "{:?}", name);
             let wanted = list.keys().filter(|(filter, key)| *key > 0 && filter.matches(&name));
-            let wanted: BTreeSet<_> = wanted.map(|(filter, _)| filter.as_bytes().to_vec()).collect();
+            let wanted: BTreeSet<_> = wanted.map(|(filter, _)| filter.as_str().to_owned()).collect();
             prop_assert_eq!(tree.matching_filters(&name, |key| *key > 0), wanted, "{:?}", name);
         }
         for ((filter, key), value) in &list {

@@ -128,7 +128,7 @@ pub(super) fn withdraw(term: &mut Term, held: Vec<HeldAnswer>) {
         if term.links.contains_key(&link)
             && let FromShard::Answer { id, outcome: Outcome::Claimed(claimed) } = answer
         {
-            let end = End { client, owner: claimed.owner, expiry: None, drop_will: true };
+            let end = End::of_refused(client, claimed.owner, claimed.present);
             term.batch.push(Operation::End(end), Waiter::Call { link, id });
         } else {
             send(term, link, answer);
