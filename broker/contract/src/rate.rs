@@ -106,6 +106,13 @@ impl Addresses {
         self.table.lock().buckets.get(&network(address)).is_some_and(|bucket| !bucket.wait(now).is_zero())
     }
 
+    /// Frees the buckets that are full.
+    pub fn release(&self) {
+        let (buckets, now) = (&mut self.table.lock().buckets, Instant::now());
+        buckets.retain(|_, bucket| !bucket.is_full(now));
+        buckets.shrink_to(2 * buckets.len());
+    }
+
     /// Takes one from the bucket of the address.
     pub fn note(&self, address: IpAddr) {
         let (source, now) = (network(address), Instant::now());
@@ -261,6 +268,17 @@ mod tests {
         tokio::time::advance(SECOND * 2).await;
         addresses.note("10.0.0.1".parse().unwrap());
         assert_eq!(addresses.table.lock().buckets.len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_is_released_when_it_has_recovered_and_not_before() {
+        let (addresses, address) = (Addresses::new(rate(1, 20)), "10.0.0.1".parse().unwrap());
+        (0..20).for_each(|_| addresses.note(address));
+        addresses.release();
+        assert!(addresses.is_limited(address));
+        tokio::time::advance(SECOND * 20).await;
+        addresses.release();
+        assert_eq!(addresses.table.lock().buckets.capacity(), 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,11 +6,14 @@
 use std::collections::VecDeque;
 
 use covey_contract::proto;
+use covey_core::capacity::Shrink as _;
 use covey_mqtt::connection::Denial;
 use parking_lot::Mutex;
 
 /// Denials in each ring.
 const CAPACITY: usize = 1000;
+/// Time for which a denial is kept, in milliseconds: a week.
+const KEPT_MILLIS: i64 = 7 * 24 * 3600 * 1000;
 /// Bytes that are kept of each text.
 const TEXT_BYTES: usize = 256;
 
@@ -41,6 +44,15 @@ impl Denials {
         ring.push_back(entry);
     }
 
+    /// Forgets the denials that are older than a week.
+    pub(super) fn release(&self, now: jiff::Timestamp) {
+        for ring in [&self.connects, &self.others] {
+            let mut ring = ring.lock();
+            while ring.pop_front_if(|oldest| oldest.time + KEPT_MILLIS < now.as_millisecond()).is_some() {}
+            ring.shrink_if_sparse();
+        }
+    }
+
     /// Returns the refused CONNECTs, then the other denials, each from the oldest on.
     pub fn to_vec(&self) -> Vec<proto::Denial> {
         [&self.connects, &self.others].into_iter().flat_map(|ring| ring.lock().clone()).collect()
@@ -65,5 +77,18 @@ mod tests {
         assert_eq!((all.len(), all[0].client_id.as_str()), (CAPACITY + 1, "1"));
         let proto::Denial { action, username, client_id, topic, reason, .. } = &all[CAPACITY];
         assert_eq!((action.as_str(), [username, client_id, topic, reason].map(String::len)), ("publish", [255; 4]));
+    }
+
+    #[test]
+    fn denials_are_kept_for_a_week() {
+        let denials = Denials::default();
+        for action in [Denial::CONNECT, "publish"] {
+            denials.record(Denial { username: "ann", client_id: "c", peer: PEER, action, topic: "t", reason: "" });
+        }
+        let left_after = |hours| {
+            denials.release(jiff::Timestamp::now() + jiff::SignedDuration::from_hours(hours));
+            denials.to_vec().len()
+        };
+        assert_eq!([167, 169].map(left_after), [2, 0]);
     }
 }

@@ -238,7 +238,7 @@ impl Access {
     }
 
     /// Polls the mounted Secret until shutdown and enforces newer documents and other bans. Keeps the rules of users from other
-    /// sources up to date meanwhile.
+    /// sources up to date meanwhile, and forgets old failures and denials.
     pub async fn follow(self, shutdown: CancellationToken) {
         let sources = join_all(self.inner.sources.iter().map(|source| source.clone().follow(shutdown.clone())));
         join(self.clone().follow_mount(shutdown.clone()), sources).await;
@@ -249,6 +249,8 @@ impl Access {
         let mut pause = Duration::ZERO;
         while shutdown.run_until_cancelled(sleep_period(pause)).await.is_some() {
             pause = POLL;
+            self.inner.passwords.release();
+            self.inner.denials.release(jiff::Timestamp::now());
             let inner = self.inner.clone();
             let look = tokio::task::spawn_blocking(move || {
                 let mut loading = inner.loading.lock();

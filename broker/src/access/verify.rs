@@ -107,6 +107,11 @@ impl Passwords {
         !client.is_counted && self.failures.is_limited(client.peer)
     }
 
+    /// Forgets the addresses whose failures no longer count. The cache stays, or a fleet that reconnects after weeks would have to be hashed again.
+    pub(super) fn release(&self) {
+        self.failures.release();
+    }
+
     /// Records that a client has not proved to be its user, unless that is already counted.
     pub(super) fn note_failure(&self, client: &Client<'_>) {
         if !client.is_counted {

@@ -122,6 +122,17 @@ impl Places {
         self.0.lock().is_closed = is_closed;
     }
 
+    /// Frees the memory for addresses that have no place any more.
+    pub(super) fn release(&self) {
+        let by_source = &mut self.0.lock().by_source;
+        by_source.shrink_to(2 * by_source.len());
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.0.lock().by_source.capacity()
+    }
+
     /// Takes a place, or returns `None` if there is none for this address. Without an address only the total counts.
     pub(crate) fn take(&self, address: Option<IpAddr>) -> Option<Place> {
         let source = address.map(network);

@@ -21,14 +21,8 @@ pub(super) struct Detector {
     settings: Flapping,
     /// Has a random key, so that a client cannot choose names with the hash of another.
     hasher: RandomState,
-    state: Mutex<State>,
-}
-
-struct State {
     /// By the hash of user name and client id.
-    clients: HashMap<u64, Recent>,
-    /// When entries that have ended were last removed.
-    swept: Instant,
+    clients: Mutex<HashMap<u64, Recent>>,
 }
 
 #[derive(Clone, Copy)]
@@ -41,15 +35,14 @@ struct Recent {
 
 impl Detector {
     pub(super) fn new(settings: Flapping) -> Self {
-        let state = Mutex::new(State { clients: HashMap::new(), swept: Instant::now() });
-        Self { settings, hasher: RandomState::new(), state }
+        Self { settings, hasher: RandomState::new(), clients: Mutex::default() }
     }
 
     /// Returns whether the client is refused. The first attempt too many begins its ban; later ones do not extend it.
     pub(super) fn refuses(&self, username: &str, client_id: &str) -> bool {
         let (key, now) = (self.hasher.hash_one((username, client_id)), Instant::now());
-        let mut state = self.state.lock();
-        let Some(recent) = state.clients.get_mut(&key).filter(|recent| now < recent.ends) else { return false };
+        let mut clients = self.clients.lock();
+        let Some(recent) = clients.get_mut(&key).filter(|recent| now < recent.ends) else { return false };
         if !recent.is_banned && recent.connects >= self.settings.connects_per_minute {
             (recent.is_banned, recent.ends) = (true, now + self.settings.ban);
         }
@@ -59,17 +52,25 @@ impl Detector {
     /// Counts a connection that was accepted.
     pub(super) fn count(&self, username: &str, client_id: &str) {
         let (key, now) = (self.hasher.hash_one((username, client_id)), Instant::now());
-        let mut state = self.state.lock();
-        if now >= state.swept + WINDOW {
-            state.clients.retain(|_, recent| now < recent.ends);
-            state.clients.shrink_to_fit();
-            state.swept = now;
-        }
-        if let Some(recent) = state.clients.get_mut(&key).filter(|recent| now < recent.ends) {
+        let mut clients = self.clients.lock();
+        if let Some(recent) = clients.get_mut(&key).filter(|recent| now < recent.ends) {
             recent.connects += 1;
-        } else if state.clients.len() < CLIENTS {
-            state.clients.insert(key, Recent { connects: 1, is_banned: false, ends: now + WINDOW });
+        } else if clients.len() < CLIENTS {
+            clients.insert(key, Recent { connects: 1, is_banned: false, ends: now + WINDOW });
         }
+    }
+
+    /// Forgets the clients whose window or ban has ended.
+    pub(super) fn release(&self) {
+        let (mut clients, now) = (self.clients.lock(), Instant::now());
+        clients.retain(|_, recent| now < recent.ends);
+        let room = 2 * clients.len();
+        clients.shrink_to(room);
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.clients.lock().capacity()
     }
 }
 
@@ -82,10 +83,11 @@ mod tests {
         let detector = Detector::new(Flapping { connects_per_minute: 1, ban: 5 * WINDOW });
         (0..=CLIENTS).for_each(|number| detector.count("ann", &number.to_string()));
         assert!(detector.refuses("ann", "0"));
-        assert_eq!(detector.state.lock().clients.len(), CLIENTS);
+        assert_eq!(detector.clients.lock().len(), CLIENTS);
         tokio::time::advance(WINDOW).await;
+        detector.release();
         detector.count("bob", "0");
-        assert_eq!(detector.state.lock().clients.len(), 2);
+        assert_eq!(detector.clients.lock().len(), 2);
         assert!(detector.refuses("ann", "0") && !detector.refuses("ann", "1"));
     }
 }

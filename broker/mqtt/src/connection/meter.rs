@@ -239,11 +239,6 @@ impl Meters {
         shared
     }
 
-    /// Returns whether no rate is set.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.iter().next().is_none()
-    }
-
     /// Frees the buckets of users and addresses that have left and have recovered.
     pub(crate) fn release(&self) {
         let now = Instant::now();

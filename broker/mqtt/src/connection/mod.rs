@@ -207,6 +207,16 @@ impl<N: Sessions, G: Guard> Context<N, G> {
         &self.guard
     }
 
+    /// Frees what is kept about users and addresses that have left, as far as their limits allow.
+    pub(crate) fn release(&self) {
+        self.meters.release();
+        self.accounts.release();
+        self.places.release();
+        if let Some(flapping) = &self.flapping {
+            flapping.release();
+        }
+    }
+
     pub(crate) fn meters(&self) -> &Meters {
         &self.meters
     }

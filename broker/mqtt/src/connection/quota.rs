@@ -56,15 +56,24 @@ impl Accounts {
         self.account(user).map(|shared| Seat::new(&shared, &mut shared.lock(), client_id))
     }
 
+    /// Frees the accounts that have no connection and whose buckets are full.
+    pub(super) fn release(&self) {
+        let (mut accounts, now) = (self.0.lock(), Instant::now());
+        let has_recovered = |account: &Account| account.rates.iter().all(|rate| rate.is_full(now));
+        accounts.retain(|_, account| Arc::strong_count(account) > 1 || !has_recovered(&account.lock()));
+        let room = 2 * accounts.len();
+        accounts.shrink_to(room);
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.0.lock().capacity()
+    }
+
     /// Returns the account of a user, with its present quotas.
     fn account(&self, user: &impl Principal) -> Option<Arc<Mutex<Account>>> {
         let (quotas, now) = (user.quotas()?, Instant::now());
         let mut accounts = self.0.lock();
-        // Before the map grows.
-        if accounts.len() == accounts.capacity() && !accounts.contains_key(user.name()) {
-            let has_recovered = |account: &Account| account.rates.iter().all(|rate| rate.is_full(now));
-            accounts.retain(|_, account| Arc::strong_count(account) > 1 || !has_recovered(&account.lock()));
-        }
         let shared = accounts.entry(user.name().into()).or_default();
         let mut account = shared.lock();
         if account.quotas != quotas {

@@ -46,7 +46,7 @@ use crate::session::Sessions;
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Longest pause after repeated failures.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Interval at which the buckets of users and addresses that have left are freed.
+/// Interval at which the records of users and addresses that have left are freed.
 const RELEASE: Duration = Duration::from_secs(10);
 /// Silence after which the kernel asks whether the other end is still there, for clients without keep alive.
 const PROBE_AFTER: Duration = Duration::from_mins(1);
@@ -104,15 +104,15 @@ impl<N: Sessions, G: Guard> Listener<N, G> {
 
     async fn accept(&self) {
         let stopped = self.context.drain().stopped().clone();
-        let (mut backoff, meters, mut releases) = (BACKOFF_MIN, self.context.meters(), interval(RELEASE));
+        let (mut backoff, mut releases) = (BACKOFF_MIN, interval(RELEASE));
         releases.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut credit = Duration::ZERO;
         loop {
             let accepted = tokio::select! {
                 () = stopped.cancelled() => return,
                 accepted = self.socket.accept() => accepted,
-                _ = releases.tick(), if !meters.is_empty() => {
-                    meters.release();
+                _ = releases.tick() => {
+                    self.context.release();
                     continue;
                 }
             };

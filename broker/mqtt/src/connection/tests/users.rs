@@ -12,8 +12,9 @@ use super::client::{connect, publish, subscribe, text};
 use super::counts::Count;
 use super::deliver::to_topic;
 use super::fake::Call;
-use super::{Bench, SECOND, V5, limits};
-use crate::connection::{Closed, Limits, Rejected};
+use super::{Bench, PEER, SECOND, V5, limits};
+use crate::connection::{ClientCount, Closed, Limits, Rejected};
+use crate::listener::{Listener, Transport};
 
 fn ann(client_id: &str) -> Connect {
     Connect { client_id: text(client_id), username: Some(text("ann")), password: Some("secret".into()), ..connect(V5) }
@@ -96,6 +97,24 @@ async fn a_flapping_client_is_banned_for_a_time_and_only_by_its_own_connections(
         sleep(pause * SECOND).await;
     }
     assert_eq!(visit(&bench, ann("c")).await, ReasonCode::Success);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listener_without_rates_frees_the_records_of_clients_that_have_left() {
+    let bench = Bench::with(Limits { flapping: Some(Flapping { connects_per_minute: 2, ban: SECOND }), ..limits() });
+    bench.rules.limit(Quotas { connections: NonZeroU32::new(1), ..Quotas::default() });
+    let context = &bench.context;
+    let listener = Listener::bind((PEER, 0).into(), Transport::default(), context.clone(), ClientCount::default());
+    tokio::spawn(listener.unwrap().run());
+    let client = bench.connect_with(Connect { keep_alive: 0, ..ann("a") }).await;
+    sleep(21 * SECOND).await;
+    assert_eq!(visit(&bench, ann("b")).await, ReasonCode::QuotaExceeded, "an account that is in use stays");
+    drop((client, context.places.take(Some(PEER))));
+    let capacities =
+        || [context.accounts.capacity(), context.flapping.as_ref().unwrap().capacity(), context.places.capacity()];
+    assert!(!capacities().contains(&0), "{:?}", capacities());
+    sleep(60 * SECOND).await;
+    assert_eq!(capacities(), [0; 3]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -163,8 +163,9 @@ impl HeldCopies {
         }
     }
 
-    /// Forgets the sessions that have ended, once they are most of those that it knows.
+    /// Forgets the sessions that have ended, once they are most of those that it knows. Frees the memory of past holds.
     pub(super) fn forget_ended(&mut self, state: &ShardState) {
+        self.sessions.shrink_if_sparse();
         if self.newest_retained.len() > 2 * state.session_count() {
             self.newest_retained.retain(|id, _| state.session(*id).is_some());
             self.newest_retained.shrink_if_sparse();
