@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use covey_codec::packet::PublishProperties;
+use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, ProtocolVersion, QoS, ReasonCode};
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -27,6 +28,12 @@ pub const REQUESTED_FILTER_BYTES: usize = 128;
 /// Returns the bytes of memory that a PUBREC or PUBREL of a client is charged until its session has answered.
 pub fn exchange_bytes(client_id: &str) -> usize {
     client_id.len() + 256
+}
+
+/// Returns the QoS at which a subscription is checked and granted. A shared one gets at most 1, since a QoS 2 delivery must not move to
+/// another member ([MQTT-4.8.2-4], [MQTT-4.8.2-5]).
+pub fn grantable_qos(filter: &str, asked: QoS) -> QoS {
+    if is_shared(filter) { asked.min(QoS::AtLeastOnce) } else { asked }
 }
 
 /// Reduces a Message Expiry Interval in seconds by the time that the message has waited ([MQTT-3.3.2-6]). Returns whether the message has

@@ -5,6 +5,7 @@ use covey_contract::access::{Action, Effect, OnDenial, Rule, User};
 use covey_contract::proto::{ReviewReply, ReviewRequest};
 use covey_core::access::{ClientIdPattern, Identity};
 use covey_core::topic::{Name, Subscription};
+use covey_mqtt::session::grantable_qos;
 
 pub use covey_core::access::Decision;
 
@@ -40,7 +41,7 @@ pub fn decide(user: &User, question: &Question<'_>) -> Result<Decision, String> 
         }
         Action::Subscribe => {
             let asked = Subscription::new(&text).map_err(|error| error.to_string())?;
-            rules.decide_subscribe(identity, &asked.filter, qos)
+            rules.decide_subscribe(identity, &asked.filter, grantable_qos(question.topic, qos))
         }
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use covey_codec::{MqttStr, QoS};
 use covey_contract::access::{self as contract, CertificateName, Document, Error, SharedUser, User, group_of_entry};
-use covey_core::access::{Action, ClientIdPattern, Decision, Effect, Identity, OnDenial, RuleParts, Rules};
+use covey_core::access::{Action, ClientIdPattern, Decision, Effect, Identity, OnDenial, RuleParts, Rules, Veto};
 use covey_core::topic::{Filter, Name, Subscription};
 use tokio::time::Instant;
 
@@ -312,7 +312,7 @@ impl Principal {
     /// subscription. It is not counted as a check.
     pub fn may_subscribe_in_part(&self, client_id: &str, filter: &MqttStr, qos: QoS) -> bool {
         let filter = Filter::new(filter.clone());
-        filter.is_ok_and(|filter| self.rules.may_subscribe_in_part(self.identity(client_id), &filter, qos))
+        filter.is_ok_and(|filter| self.rules.may_subscribe_in_part(self.identity(client_id), &filter, qos, self.veto()))
     }
 
     /// Returns whether the user may receive messages of the topic, at whatever QoS. It is not counted as a check.
@@ -323,17 +323,23 @@ impl Principal {
         })
     }
 
-    /// Returns the decision of the rules. What only a group allows is not allowed if the client's own list denies it.
+    /// Returns the decision of the rules. What the client's own list denies, a group can neither allow nor ignore.
     fn decide(&self, ask: impl Fn(&Rules) -> Decision) -> Decision {
         let decision = ask(&self.rules);
-        if let (Decision::Allowed(position), Some(Granted { grant, own, .. })) = (decision, &self.granted)
-            && let Some(membership) = &grant.membership
-            && position >= own.len()
-            && ask(&membership.denies) != Decision::NoMatch
-        {
-            return Decision::NoMatch;
-        }
-        decision
+        let (Some(Veto { denies, from }), Some(Granted { own, .. })) = (self.veto(), &self.granted) else {
+            return decision;
+        };
+        let is_lenient = match decision {
+            Decision::Allowed(position) => position >= from,
+            _ => self.rules.on_denial(decision) == Some(OnDenial::Ignore) && !ask(own).is_allowed(),
+        };
+        if is_lenient && ask(denies) != Decision::NoMatch { Decision::NoMatch } else { decision }
+    }
+
+    /// Returns the deny rules of the client's own list, if it has groups.
+    fn veto(&self) -> Option<Veto<'_>> {
+        let Granted { grant, own, .. } = self.granted.as_ref()?;
+        Some(Veto { denies: &grant.membership.as_ref()?.denies, from: own.len() })
     }
 
     fn identity<'a>(&'a self, client_id: &'a str) -> Identity<'a> {

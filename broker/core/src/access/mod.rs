@@ -12,7 +12,7 @@ mod template;
 mod tests;
 
 pub use self::pattern::ClientIdPattern;
-pub use self::rules::{Action, Decision, Effect, Error, OnDenial, RuleParts, Rules};
+pub use self::rules::{Action, Decision, Effect, Error, OnDenial, RuleParts, Rules, Veto};
 
 /// Identity of a client: the values of the placeholders.
 #[derive(Debug, Clone, Copy)]

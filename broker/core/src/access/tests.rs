@@ -1,6 +1,8 @@
 //! A second implementation of the decisions, by the words of `docs/access.md`. It knows no relations between filters: it
 //! tries every topic of up to three levels, which is as many as its filters have.
 
+use std::slice::from_ref;
+
 use covey_codec::{MqttStr, QoS};
 use proptest::collection::vec;
 use proptest::option;
@@ -77,12 +79,19 @@ impl<'a> Naive<'a> {
         })
     }
 
-    fn subscribe_in_part(&self, topics: &[Vec<&str>], qos: QoS) -> bool {
+    /// Returns whether a filter with these topics passes in part; `None` where it may pass or not. The rules are compared one by one, so
+    /// they do not notice that several together cover a filter.
+    fn subscribe_in_part(&self, topics: &[Vec<&str>], qos: QoS) -> Option<bool> {
         let rules = || self.0.iter().filter(|filled| filled.rule.actions.contains(&Action::Subscribe));
         let is_denied = rules().any(|filled| filled.rule.effect == Effect::Deny && filled.covers(topics));
         let allowing: Vec<&Filled<'_>> =
             rules().filter(|filled| filled.rule.effect == Effect::Allow && filled.touches(topics)).collect();
-        !is_denied && !allowing.is_empty() && allowing.iter().all(|filled| filled.has_qos(qos))
+        let allowed = |qos| topics.iter().filter(|topic| self.subscribe(from_ref(topic), qos).is_allowed()).count();
+        let delivered = allowed(QoS::AtMostOnce);
+        if is_denied || allowing.is_empty() || allowed(qos) < delivered {
+            return Some(false);
+        }
+        (delivered > 0 && allowing.iter().all(|filled| filled.has_qos(qos))).then_some(true)
     }
 
     /// A deny wins over every allow, and what no rule allows is denied.
@@ -181,7 +190,9 @@ proptest! {
         let text = if is_shared { format!("$share/group/{asked}") } else { asked };
         let filter = Subscription::new(&MqttStr::new(&text).unwrap()).unwrap().filter;
         prop_assert_eq!(compiled.decide_subscribe(who, &filter, qos), naive.subscribe(&topics, qos));
-        prop_assert_eq!(compiled.may_subscribe_in_part(who, &filter, qos), naive.subscribe_in_part(&topics, qos));
+        if let Some(passes) = naive.subscribe_in_part(&topics, qos) {
+            prop_assert_eq!(compiled.may_subscribe_in_part(who, &filter, qos, None), passes);
+        }
     }
 }
 

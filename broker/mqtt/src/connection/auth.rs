@@ -220,7 +220,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 self.push(&auth(ReasonCode::ContinueAuthentication, &method, Some(challenge)))
             }
             Ok(AuthStep::Done(principal, data)) if principal.name() == self.principal.name() => {
-                self.set_principal(principal);
+                self.set_principal(principal)?;
                 self.push(&auth(ReasonCode::Success, &method, data))
             }
             // DISCONNECT has neither 0x86 nor 0x88 (3.14.2.1).

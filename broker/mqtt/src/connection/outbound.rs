@@ -214,6 +214,9 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 self.release_dropped(begun);
             } else if let Some(packet_id) = packet_id {
                 self.session.withhold(packet_id);
+                if let Some(revocation) = &mut self.checks.revocation {
+                    revocation.has_withheld_share |= is_shared;
+                }
             }
             return;
         }

@@ -22,6 +22,8 @@ pub(super) struct Revocation {
     unchecked: Vec<(MqttStr, QoS)>,
     /// Those that the rules do not allow.
     revoked: Vec<MqttStr>,
+    /// True if a message of a shared subscription was withheld meanwhile. It stays with this member until the check removes that subscription.
+    pub(super) has_withheld_share: bool,
 }
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
@@ -58,13 +60,20 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         if !Arc::ptr_eq(&principal, &self.principal) {
             self.denials = 0;
         }
-        self.set_principal(principal);
-        Ok(())
+        self.set_principal(principal)
     }
 
     /// Puts the rights of this principal in force, unless they are.
-    pub(super) fn set_principal(&mut self, principal: Arc<G::Principal>) {
+    ///
+    /// # Errors
+    /// Ends the connection if a message of a share waits for the unfinished check of the former rights. The new ones may allow
+    /// the share again, and no member would get that message.
+    pub(super) fn set_principal(&mut self, principal: Arc<G::Principal>) -> Result<(), Ending> {
         if !Arc::ptr_eq(&principal, &self.principal) {
+            if self.checks.revocation.as_ref().is_some_and(|former| former.has_withheld_share) {
+                let detail = "the rules changed again while a message of a shared subscription was withheld";
+                return Err(Ending::told(Closed::Revoked, ReasonCode::AdministrativeAction, detail));
+            }
             if principal.quotas() != self.principal.quotas() {
                 let seat = self.context.accounts.keep(&*principal, &self.client_id);
                 self.pace = Pace::new(&self.context, principal.name(), self.peer, seat);
@@ -73,11 +82,13 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.checks_deliveries = true;
             self.revoke_subscriptions();
         }
+        Ok(())
     }
 
     /// Removes the subscriptions that the rules do not allow. That can take further turns, in which deliveries are checked.
     pub(super) fn revoke_subscriptions(&mut self) {
-        let revocation = Revocation { unchecked: self.filters.to_vec(), revoked: Vec::new() };
+        let revocation =
+            Revocation { unchecked: self.filters.to_vec(), revoked: Vec::new(), has_withheld_share: false };
         self.checks.revocation = None;
         if self.checks.request.is_some() {
             self.checks.revocation = Some(Box::new(revocation));

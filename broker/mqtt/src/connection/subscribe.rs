@@ -18,7 +18,7 @@ use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
 use super::replies::{Order, Reply};
 use crate::budget::ALLOWANCE;
-use crate::session::{Session, Sessions, Subscription};
+use crate::session::{Session, Sessions, Subscription, grantable_qos};
 
 /// Filters that one packet may always name; more if a session may have more. The limit of a session does not bound a packet,
 /// which may repeat one filter until it no longer fits into a log entry. Denied filters count too, since each is checked against the rules.
@@ -158,7 +158,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// # Errors
     /// Returns the end of the connection if the rule that denies the filter asks for it.
     fn refuse_subscription(&mut self, wanted: &Wanted, why: &mut Option<Denied>) -> Result<Option<ReasonCode>, Ending> {
-        let qos = wanted.options.qos;
+        let qos = grantable_qos(&wanted.filter, wanted.options.qos);
         let allowed = self.principal.may_subscribe(&self.client_id, &wanted.filter, qos);
         let in_part = allowed.is_err()
             && self.context.limits().grants_in_part
@@ -224,7 +224,7 @@ fn to_session(wanted: &Wanted, identifier: Option<u32>) -> Subscription {
     let options = wanted.options;
     Subscription {
         filter: wanted.filter.detached(),
-        qos: options.qos,
+        qos: grantable_qos(&wanted.filter, options.qos),
         no_local: options.no_local,
         retain_as_published: options.retain_as_published,
         retain_handling: options.retain_handling as u8,

@@ -7,7 +7,7 @@ use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, ProtocolVersion, QoS, ReasonCode};
 use covey_core::shard::{End, Operation, Outcome};
 use covey_mqtt::session::{
-    Close, Ended, Message, Published, REQUESTED_FILTER_BYTES, Session, Subscription, exchange_bytes,
+    Close, Ended, Message, Published, REQUESTED_FILTER_BYTES, Session, Subscription, exchange_bytes, grantable_qos,
 };
 use covey_supervise::caught;
 use futures::future::{BoxFuture, FutureExt as _};
@@ -221,9 +221,8 @@ impl Session for NodeSession {
     ) -> impl Future<Output = Vec<ReasonCode>> + Send + 'static {
         let session = self.clone();
         let (former, answered) = self.queue.lock().subscribe();
-        // The standard forbids that a QoS 2 delivery moves to another member ([MQTT-4.8.2-4], [MQTT-4.8.2-5]).
         for wanted in subscriptions.iter_mut().filter(|wanted| is_shared(&wanted.filter)) {
-            wanted.qos = wanted.qos.min(QoS::AtLeastOnce);
+            wanted.qos = grantable_qos(&wanted.filter, wanted.qos);
             self.local.shares().request(&wanted.filter);
         }
         let codes = if self.local.is_durable {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use covey_codec::QoS;
-use covey_contract::access::{Changes, Effect, Portion, Rule, User, entry_of_group};
+use covey_contract::access::{Changes, Effect, OnDenial, Portion, Rule, User, entry_of_group};
 use covey_contract::config::{Authentication, Dialect, Http};
 use covey_contract::names::JWT_SECRET;
 use covey_contract::proto::AccessChanges;
@@ -275,6 +275,47 @@ async fn a_token_has_the_rules_of_its_groups_and_each_deny_holds() {
     let denying = user.may_publish("c1", "dev/x", QoS::AtMostOnce, false).rule().unwrap();
     assert_eq!((user.shared_rule(0), user.shared_rule(denying)), (None, Some(("ops", 2))));
     assert!(login(&access, None, &token(&json!({"sub": entry_of_group("dev")}))).await.is_err());
+}
+
+/// The client would get a SUBACK, and never a message.
+#[tokio::test]
+async fn a_group_allows_no_part_of_a_filter_that_the_token_denies_as_a_whole() {
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
+    apply(&access, &document(2, vec![group("dev", "dev/#", "line/+/x")])).await;
+    let rule = |permission, topic| json!({"permission": permission, "action": "all", "topic": topic});
+    for (acl, is_granted) in [
+        (json!([rule("deny", "dev/#")]), false),
+        (json!([rule("allow", "other"), rule("deny", "#")]), false),
+        (json!([rule("allow", "dev/a"), rule("deny", "#")]), true),
+        (json!([rule("deny", "dev/x")]), true),
+    ] {
+        let user = login(&access, None, &token(&json!({"roles": "dev", "acl": acl}))).await.unwrap();
+        let in_part = |filter| user.may_subscribe_in_part("c1", &MqttStr::new(filter).unwrap(), QoS::AtMostOnce);
+        let answers = [in_part("dev/#"), in_part("+/a"), user.may_receive("c1", &MqttStr::new("dev/a").unwrap())];
+        assert_eq!(answers, [is_granted; 3], "{acl}");
+    }
+}
+
+/// A client of MQTT 3.1.1 would get a PUBACK.
+#[tokio::test]
+async fn a_group_cannot_have_a_denial_of_the_token_ignored() {
+    let disk = Disk::new();
+    let access = open(&disk, None).await;
+    let rules = [Rule { effect: Effect::Deny, on_denial: Some(OnDenial::Ignore), ..allow("dev/debug/#") }];
+    let portion = Portion { acl: "dev", numbers: "1", rules: &rules };
+    let group = User { name: entry_of_group("dev"), ..User::anonymous(vec![]) }.with_portions(&[portion]);
+    apply(&access, &document(2, vec![group])).await;
+    let rule = |permission, topic| json!({"permission": permission, "action": "all", "topic": topic});
+    for (acl, on_denial) in [
+        (json!([rule("deny", "dev/#")]), None),
+        (json!([rule("allow", "dev/#"), rule("deny", "#")]), Some(OnDenial::Ignore)),
+        (json!([rule("deny", "other")]), Some(OnDenial::Ignore)),
+    ] {
+        let user = login(&access, None, &token(&json!({"roles": "dev", "acl": acl}))).await.unwrap();
+        let decision = user.may_publish("c1", "dev/debug/x", QoS::AtLeastOnce, false);
+        assert_eq!((decision.is_allowed(), user.on_denial(decision)), (false, on_denial), "{acl}");
+    }
 }
 
 #[tokio::test]

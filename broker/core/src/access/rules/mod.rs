@@ -1,10 +1,13 @@
 //! The compiled rules of one user.
 
+mod in_part;
+
 use std::slice::from_ref;
 use std::sync::Arc;
 
 use covey_codec::QoS;
 
+pub use self::in_part::Veto;
 use super::Identity;
 use super::template::Template;
 use crate::topic::{self, Filter, Name};
@@ -176,26 +179,6 @@ impl Rules {
                     Effect::Deny => rule.any_topic(identity, |filter| filter.intersects(asked)),
                 }
         })
-    }
-
-    /// Returns whether the user may receive some of the topics that the filter matches, at this QoS: an allow rule
-    /// matches one of them, and no deny rule covers them all. Allow rules with a lower QoS must match none. Of each
-    /// message [`decide_subscribe`](Self::decide_subscribe) tells by its topic whether it may be delivered.
-    pub fn may_subscribe_in_part(&self, identity: Identity<'_>, asked: &Filter, qos: QoS) -> bool {
-        let mut is_allowed = false;
-        for rule in self.all().filter(|rule| rule.subscribe) {
-            match rule.effect {
-                Effect::Deny if rule.any_topic(identity, |filter| filter.contains(asked)) => return false,
-                Effect::Allow if rule.any_topic(identity, |filter| filter.intersects(asked)) => {
-                    if rule.max_qos.is_some_and(|max| qos > max) {
-                        return false;
-                    }
-                    is_allowed = true;
-                }
-                Effect::Deny | Effect::Allow => {}
-            }
-        }
-        is_allowed
     }
 
     /// Returns the `onDenial` setting of the deciding rule; `None` if the rule has none, or no rule applied.

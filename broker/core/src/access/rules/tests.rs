@@ -56,7 +56,7 @@ fn a_subscription_passes_only_as_a_whole() {
 #[test]
 fn a_subscription_passes_in_part_if_one_of_its_topics_is_allowed() {
     let rules = rules(&[(Effect::Allow, "a/#"), (Effect::Allow, "b"), (Effect::Deny, "a/secret/#")]);
-    let in_part = |filter: &str| rules.may_subscribe_in_part(ME, &filter.parse().unwrap(), QoS::ExactlyOnce);
+    let in_part = |filter: &str| rules.may_subscribe_in_part(ME, &filter.parse().unwrap(), QoS::ExactlyOnce, None);
     for filter in ["#", "a/+", "+", "a/x", "b"] {
         assert!(in_part(filter), "{filter}");
     }
@@ -67,7 +67,7 @@ fn a_subscription_passes_in_part_if_one_of_its_topics_is_allowed() {
 
 #[test]
 fn a_subscription_passes_in_part_only_at_a_qos_that_holds_for_all_its_topics() {
-    let topics = ["a/#".to_owned(), "b".to_owned()];
+    let topics = ["a/#", "b", "a/c"].map(String::from);
     let part = |topics, max_qos| RuleParts {
         effect: Effect::Allow,
         actions: BOTH,
@@ -78,9 +78,25 @@ fn a_subscription_passes_in_part_only_at_a_qos_that_holds_for_all_its_topics() {
     };
     let rules = [part(&topics[..1], None), part(&topics[1..], Some(QoS::AtMostOnce))];
     let rules = Rules::compile(rules).unwrap();
-    let in_part = |filter: &str, qos| rules.may_subscribe_in_part(ME, &filter.parse().unwrap(), qos);
+    let in_part = |filter: &str, qos| rules.may_subscribe_in_part(ME, &filter.parse().unwrap(), qos, None);
     assert!(in_part("#", QoS::AtMostOnce) && !in_part("#", QoS::AtLeastOnce));
-    assert!(in_part("a/#", QoS::AtLeastOnce));
+    assert!(in_part("a/#", QoS::AtLeastOnce) && in_part("+/c", QoS::AtLeastOnce), "the first rule allows a/c too");
+    let denies = self::rules(&[(Effect::Deny, "a/c")]);
+    let rules = Rules::compile([part(&topics[2..], Some(QoS::AtMostOnce)), part(&topics[..1], None)]).unwrap();
+    let passes = |from| {
+        rules.may_subscribe_in_part(ME, &"a/#".parse().unwrap(), QoS::AtLeastOnce, Some(Veto { denies: &denies, from }))
+    };
+    assert_eq!([0, 1].map(passes), [true, false], "unless a veto overrules only the wider rule");
+}
+
+/// The bound keeps the time of a check linear in the rules.
+#[test]
+fn up_to_sixteen_allow_rules_that_a_deny_rule_covers_let_no_subscription_pass_in_part() {
+    let passes = |count| {
+        let rules = rules(&[vec![(Effect::Allow, "a/b"); count], vec![(Effect::Deny, "a/#")]].concat());
+        rules.may_subscribe_in_part(ME, &"#".parse().unwrap(), QoS::AtMostOnce, None)
+    };
+    assert_eq!([1, 16, 17].map(passes), [false, false, true]);
 }
 
 #[test]

@@ -394,6 +394,9 @@ impl Principal for User {
     }
 
     fn may_subscribe(&self, client_id: &str, filter: &str, qos: QoS) -> Result<(), Denied> {
+        if filter.ends_with("up-to-qos-1") && qos > QoS::AtLeastOnce {
+            return Err(Denied::default());
+        }
         self.may_publish(client_id, filter, qos, false)
     }
 

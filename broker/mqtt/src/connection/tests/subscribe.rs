@@ -7,14 +7,16 @@ use covey_codec::packet::{
     SubscriptionOptions, UnsubAck,
 };
 use covey_codec::{Packet, QoS, ReasonCode};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::client::{connect, id, subscribe, text, unsubscribe};
 use super::counts::Count;
+use super::deliver::delivery;
 use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5, V311, limits};
 use crate::connection::{Closed, Limits};
 use crate::session::Subscription;
+use crate::session::{Delivery, Event};
 
 const QOS0: QoS = QoS::AtMostOnce;
 const QOS1: QoS = QoS::AtLeastOnce;
@@ -105,6 +107,17 @@ async fn the_options_of_a_subscription_reach_the_session_3_8_3_1() {
         identifier: Some(42),
     };
     assert_eq!(bench.fake.calls(), [Call::Subscribe(vec![expected])]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_share_is_checked_at_the_qos_that_it_is_granted_also_after_a_change_of_the_rules() {
+    let bench = Bench::new();
+    let mut client = bench.connect(V5).await;
+    client.send(subscribe(1, &[("$share/g/up-to-qos-1", QOS2), ("up-to-qos-1", QOS2)])).await;
+    assert_eq!(client.suback().await.reasons, [ReasonCode::GrantedQos1, ReasonCode::NotAuthorized]);
+    bench.rules.deny("other");
+    client.expect_silence(SECOND).await;
+    assert!(matches!(&bench.fake.calls()[..], [Call::Subscribe(_)]), "{:?}", bench.fake.calls());
 }
 
 #[tokio::test(start_paused = true)]
@@ -274,6 +287,30 @@ async fn the_subscriptions_of_a_large_session_are_checked_in_turns() {
     }
     assert!(turns > 3, "{turns} turns");
     assert_eq!(bench.fake.calls(), [Call::Unsubscribe(vec![text("x1999")])]);
+}
+
+#[tokio::test]
+async fn a_withheld_job_does_not_stay_with_its_member_if_the_rules_change_again_during_the_check() {
+    for is_shared in [true, false] {
+        let bench = bench_with_many_rules();
+        bench.rules.deny("t");
+        bench.fake.set(|state| {
+            state.present = true;
+            state.filters = (2000..32_000).map(|number| text(&format!("x{number}"))).collect();
+        });
+        let mut client = bench.connect_with(Connect { clean_start: false, ..connect(V5) }).await;
+        let job = Delivery { is_shared, ..*delivery(QoS::AtLeastOnce, Some(49_152), 0) };
+        bench.fake.tell(Event::Deliver(job.into())).await;
+        while bench.fake.calls().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        bench.rules.deny("other");
+        if is_shared {
+            timeout(60 * SECOND, client.expect_end(ReasonCode::AdministrativeAction)).await.unwrap();
+        } else {
+            client.ping().await;
+        }
+    }
 }
 
 #[tokio::test]
