@@ -126,3 +126,19 @@ fn describe(rule: &Rule) -> String {
     };
     format!("{effect} {} to {}{qos}{retain}{on_denial}", actions.join(" and "), rule.topics.join(", "))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::tests::allow;
+
+    #[test]
+    fn a_share_is_judged_at_the_qos_that_it_is_granted() {
+        let user = User::anonymous(vec![Rule { max_qos: Some(1), ..allow("jobs") }]);
+        let is_allowed = |topic| {
+            let question = Question { client_id: "c", action: Action::Subscribe, topic, qos: 2, retain: false };
+            decide(&user, &question).unwrap().is_allowed()
+        };
+        assert_eq!(["$share/workers/jobs", "jobs"].map(is_allowed), [true, false]);
+    }
+}

@@ -246,7 +246,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     /// Ends the session and frees all that the connection holds, except its slot and what is left to send.
     fn end(mut self, mut ending: Ending) -> (Slot, Option<Goodbye>) {
-        ending.ended.drop_will = ending.ended.drop_will || self.discards_will();
+        // After a takeover the shard decides on the will.
+        ending.ended.drop_will = ending.ended.drop_will || (ending.closed != Closed::TakenOver && self.discards_will());
         // Frees its seat before the client learns of the end.
         self.pace = None;
         self.report_unsent();

@@ -15,6 +15,7 @@ use super::fake::Call;
 use super::{Bench, PEER, SECOND, V5, limits};
 use crate::connection::{ClientCount, Closed, Limits, Rejected};
 use crate::listener::{Listener, Transport};
+use crate::session::{Close, Event};
 
 fn ann(client_id: &str) -> Connect {
     Connect { client_id: text(client_id), username: Some(text("ann")), password: Some("secret".into()), ..connect(V5) }
@@ -128,6 +129,17 @@ async fn a_will_is_judged_again_when_its_connection_ends() {
         bench.all_over().await;
         assert_eq!([bench.fake.ended()[0].drop_will, bench.counts.has(Count::NotAllowed(qos))], [is_dropped; 2]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_was_taken_over_does_not_report_its_will_as_dropped() {
+    let bench = Bench::new();
+    let mut client = bench.connect_with(with_will(ann("c"))).await;
+    bench.rules.deny("gone");
+    bench.fake.tell(Event::Close(Close::TakenOver)).await;
+    client.expect_end(ReasonCode::SessionTakenOver).await;
+    bench.all_over().await;
+    assert!(!bench.counts.has(Count::NotAllowed(QoS::AtLeastOnce)) && bench.rules.recorded.lock().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
