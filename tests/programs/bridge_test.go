@@ -55,7 +55,7 @@ func TestMosquittoBridge(t *testing.T) {
 			login.URL, b.mosquitto = r.startBridge(port+number, version, scheme)
 			b.state.expect("1")
 			b.near, _ = program.link(t, r.id+"-near", login)
-			b.near.subscribe("in/#", 2)
+			b.near.subscribe("in/1", 2)
 			b.passEachQoS()
 			b.retain()
 			b.loseSession(version == "mqttv311")
@@ -80,6 +80,8 @@ func (b bridged) passEachQoS() {
 		if got := b.far.expect("to the cluster")[0]; got.Topic != b.topic+"/out/1" || got.QoS != qos {
 			b.Errorf("QoS %d arrived as %+v", qos, got)
 		}
+		// In MQTT 5 Mosquitto answers this one with "No matching subscribers".
+		b.far.publish(protocol.Message{Topic: b.topic + "/in/2", Payload: "for nobody", QoS: qos})
 		b.far.publish(protocol.Message{Topic: b.topic + "/in/1", Payload: "from the cluster", QoS: qos})
 		if got := b.near.expect("from the cluster")[0]; got.Topic != "in/1" || got.QoS != qos {
 			b.Errorf("QoS %d arrived as %+v", qos, got)

@@ -1,7 +1,7 @@
 //! Decodes PUBACK, PUBREC, PUBREL and PUBCOMP (3.4 to 3.7), and the properties that SUBACK and UNSUBACK share with
 //! them.
 
-use super::{Context, Sender, kind};
+use super::{Context, kind};
 use crate::error::{DecodeError, protocol};
 use crate::packet::{Ack, AckProperties, ProtocolVersion};
 use crate::property::{self, Property, Users, not_here, set};
@@ -14,19 +14,18 @@ pub(super) fn decode(body: &mut Reader, kind: u8, context: Context) -> Result<Ac
     if context.version == ProtocolVersion::V311 || body.is_empty() {
         return Ok(Ack::success(packet_id));
     }
-    let reason = reason(body.u8()?, kind, context.sender)?;
+    let reason = reason(body.u8()?, kind)?;
     let properties = if body.is_empty() { AckProperties::default() } else { properties(body)? };
     Ok(Ack { packet_id, reason, properties })
 }
 
-fn reason(code: u8, kind: u8, sender: Sender) -> Result<ReasonCode, DecodeError> {
+fn reason(code: u8, kind: u8) -> Result<ReasonCode, DecodeError> {
     let releases = matches!(kind, kind::PUBREL | kind::PUBCOMP);
     let known = match code {
         0x00 => true,
         0x92 => releases,
-        // Only servers send "No matching subscribers" (3.4.2.1).
-        0x10 => !releases && sender == Sender::Server,
-        0x80 | 0x83 | 0x87 | 0x90 | 0x91 | 0x97 | 0x99 => !releases,
+        // Only servers should send 0x10 (3.4.2.1), but Mosquitto sends it as a bridge too.
+        0x10 | 0x80 | 0x83 | 0x87 | 0x90 | 0x91 | 0x97 | 0x99 => !releases,
         _ => false,
     };
     let clause = match kind {

@@ -72,10 +72,7 @@ fn from_server(version: ProtocolVersion) -> Union<BoxedStrategy<Packet>> {
 }
 
 fn both(from: From) -> Vec<BoxedStrategy<Packet>> {
-    let mut answers = vec![0x00, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
-    if from == From::Server {
-        answers.push(0x10);
-    }
+    let answers = [0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
     vec![
         publish(from).prop_map(Packet::Publish).boxed(),
         ack(&answers).prop_map(Packet::PubAck).boxed(),
