@@ -94,6 +94,14 @@ struct Table {
     swept: Option<Instant>,
 }
 
+impl Table {
+    fn sweep(&mut self, now: Instant) {
+        self.buckets.retain(|_, bucket| !bucket.is_full(now));
+        self.buckets.shrink_to(2 * self.buckets.len());
+        self.swept = Some(now);
+    }
+}
+
 impl Addresses {
     /// Returns buckets that are full.
     pub fn new(rate: Rate) -> Self {
@@ -108,19 +116,17 @@ impl Addresses {
 
     /// Frees the buckets that are full.
     pub fn release(&self) {
-        let (buckets, now) = (&mut self.table.lock().buckets, Instant::now());
-        buckets.retain(|_, bucket| !bucket.is_full(now));
-        buckets.shrink_to(2 * buckets.len());
+        self.table.lock().sweep(Instant::now());
     }
 
     /// Takes one from the bucket of the address.
     pub fn note(&self, address: IpAddr) {
         let (source, now) = (network(address), Instant::now());
-        let Table { buckets, swept } = &mut *self.table.lock();
-        if buckets.len() >= ADDRESSES && swept.is_none_or(|swept| now >= swept + SWEEP_INTERVAL) {
-            buckets.retain(|_, bucket| !bucket.is_full(now));
-            *swept = Some(now);
+        let mut table = self.table.lock();
+        if table.buckets.len() >= ADDRESSES && table.swept.is_none_or(|swept| now >= swept + SWEEP_INTERVAL) {
+            table.sweep(now);
         }
+        let buckets = &mut table.buckets;
         if buckets.len() >= ADDRESSES && !buckets.contains_key(&source) {
             return;
         }

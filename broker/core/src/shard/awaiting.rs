@@ -260,6 +260,13 @@ impl ShardState {
         }
     }
 
+    /// Does the same for a change that only removes. It allocates nothing for a session that awaits nothing.
+    pub(super) fn reduce_awaiting(&mut self, id: SessionId, change: impl FnOnce(&mut Awaiting)) {
+        if self.sessions.get(&id).is_some_and(|session| !session.awaiting.is_empty()) {
+            self.change_awaiting(id, change);
+        }
+    }
+
     /// Returns the most bytes of the notes of the shard.
     fn note_limit(&self) -> usize {
         let limit = self.subscription_limit.and_then(|limit| usize::try_from(limit / PART_OF_LIMIT).ok());

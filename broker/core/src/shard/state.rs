@@ -298,7 +298,7 @@ impl ShardState {
     /// Removes a session with its rows; a will that is left is queued, since the session's end makes it due (MQTT 5,
     /// section 3.1.3.2.2).
     pub(super) fn remove_session(&mut self, id: SessionId, rows: &mut dyn Rows) {
-        self.change_awaiting(id, |awaiting| *awaiting = Awaiting::default());
+        self.reduce_awaiting(id, |awaiting| *awaiting = Awaiting::default());
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.timers.update(id, None);
         self.unreleased -= session.receiving.numbers.len() + self.pages.remove_all(id);
@@ -404,7 +404,7 @@ impl ShardState {
         let Some((id, _)) = self.held(client, owner) else { return Outcome::Stale };
         let mut existed = Vec::with_capacity(filters.len());
         for filter in filters {
-            self.change_awaiting(id, |awaiting| awaiting.remove(filter));
+            self.reduce_awaiting(id, |awaiting| awaiting.remove(filter));
             let former = self.sessions.get_mut(&id).and_then(|session| {
                 let former = session.profile.subscriptions.remove(filter)?;
                 session.profile.subscriptions.shrink_closely();
