@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use covey_contract::config::Storage;
 use covey_log::segment::Log;
@@ -32,6 +32,8 @@ pub(super) struct Marks {
     pub(super) snapshot_frames: AtomicU64,
     /// Each transfer of a snapshot has a clone until it is answered. The replica answers after it has loaded all rows.
     pub(super) transfers: Arc<()>,
+    /// Set when a replica had no room for a snapshot. The upkeep resets it.
+    pub(super) lacks_room: AtomicBool,
     /// Index up to which the log is to be purged. A stream of entries that is behind it has to end: openraft would postpone
     /// this and all later purges for it.
     pub(super) purge_up_to: AtomicU64,
@@ -84,8 +86,10 @@ pub(super) struct CatchUp {
     matched: BTreeMap<NodeId, u64>,
     /// Number of frames of snapshots that had been sent then.
     snapshot_frames: u64,
-    /// Rounds for which the last progress still counts.
-    patience: u32,
+    /// Rounds for which the last progress of a snapshot still counts.
+    snapshot_patience: u32,
+    /// The same for old entries.
+    entry_patience: u32,
 }
 
 impl CatchUp {
@@ -95,11 +99,17 @@ impl CatchUp {
         let gets_old_entries =
             |(node, now): (&NodeId, &u64)| Some(*now) < pinned && before.get(node).is_some_and(|before| before < now);
         let frames = marks.snapshot_frames.load(Ordering::Relaxed);
+        if marks.lacks_room.swap(false, Ordering::Relaxed) {
+            // The frames were in vain, and that replica needs no entries until it has room.
+            (self.snapshot_frames, self.snapshot_patience) = (frames, 0);
+        }
         let gets_snapshot =
             std::mem::replace(&mut self.snapshot_frames, frames) != frames || Arc::strong_count(&marks.transfers) > 1;
-        let has_progress = gets_snapshot || self.matched.iter().any(gets_old_entries);
-        self.patience = if has_progress { PATIENCE_ROUNDS } else { self.patience.saturating_sub(1) };
-        self.patience > 0
+        let next =
+            |patience: u32, has_progress| if has_progress { PATIENCE_ROUNDS } else { patience.saturating_sub(1) };
+        self.snapshot_patience = next(self.snapshot_patience, gets_snapshot);
+        self.entry_patience = next(self.entry_patience, self.matched.iter().any(gets_old_entries));
+        self.snapshot_patience > 0 || self.entry_patience > 0
     }
 }
 
@@ -141,5 +151,7 @@ mod tests {
         drop(transfer);
         assert_eq!(rounds(400, 1), 60, "it gets old entries");
         assert_eq!(rounds(900, 1), 0, "it needs no old entries");
+        marks.lacks_room.store(true, Ordering::Relaxed);
+        assert_eq!(rounds(900, 2), 0, "it had no room for a snapshot");
     }
 }

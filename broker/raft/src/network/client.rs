@@ -41,6 +41,8 @@ use super::{KIND_APPEND, KIND_PRE_VOTE, KIND_TRANSFER, KIND_VOTE};
 
 /// Pause after a peer was not reachable.
 const BACKOFF: Duration = Duration::from_millis(50);
+/// Pause after a peer had no room for a snapshot.
+const NO_ROOM_BACKOFF: Duration = Duration::from_secs(5);
 /// A stream of entries is closed if its oldest request is unanswered for this long, plus the time for its bytes.
 const APPEND_LIMIT: Duration = Duration::from_secs(5);
 
@@ -232,6 +234,21 @@ impl Client {
                 return Err(error);
             }
         };
+        let answer = self.transfer_snapshot(peer, vote, snapshot).await?;
+        if answer.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted) {
+            self.factory.marks.lacks_room.store(true, Ordering::Relaxed);
+            sleep(NO_ROOM_BACKOFF).await;
+        }
+        read_reply(&answer.map_err(|status| failed(&status))?)
+    }
+
+    /// Returns the answer of the peer. Fails if the transfer stalls.
+    async fn transfer_snapshot(
+        &self,
+        peer: covey_rpc::Client,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<Result<proto::RaftReply, Status>, RpcError> {
         let _transfer = Arc::clone(&self.factory.marks.transfers);
         let group = u32::from(self.factory.group.get());
         let (from, to) = (self.factory.context.node.get(), self.target.get());
@@ -255,12 +272,11 @@ impl Client {
                 }
             }
         };
-        let answer = tokio::select! {
+        tokio::select! {
             biased;
-            answer = peer.snapshot(chunks) => answer,
-            overdue = stalled => return Err(overdue.into()),
-        };
-        read_reply(&answer.map_err(|status| failed(&status))?)
+            answer = peer.snapshot(chunks) => Ok(answer),
+            overdue = stalled => Err(overdue.into()),
+        }
     }
 }
 

@@ -205,7 +205,9 @@ async fn step<T: Send + 'static>(
         if matches!(error, StoreError::NoRoom) {
             warn!(group = %group.id, %error, pause = ?NO_ROOM_PAUSE, "this replica cannot catch up");
             *group.lacked_room.lock() = Some(Instant::now());
-        } else if group.warned_of_snapshot.lock().is_none_or(|since| since.elapsed() >= WARNING_PAUSE) {
+            return Status::resource_exhausted(error.to_string());
+        }
+        if group.warned_of_snapshot.lock().is_none_or(|since| since.elapsed() >= WARNING_PAUSE) {
             warn!(group = %group.id, error = chain(&error), "failed to receive a snapshot; the leader sends it again");
             *group.warned_of_snapshot.lock() = Some(Instant::now());
         }

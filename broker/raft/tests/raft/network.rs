@@ -53,6 +53,8 @@ pub(crate) struct Net {
     /// Number of requests with entries or with the heartbeat of one group.
     pub(crate) appends: AtomicUsize,
     pub(crate) last_coalesced: Mutex<proto::RaftRequest>,
+    /// Nodes that refuse each snapshot after its first frame, as if their volume were full.
+    pub(crate) without_room: RwLock<BTreeSet<u64>>,
     pub(crate) snapshots_sent: AtomicUsize,
     /// Number of times that a node asked for a channel to another one.
     pub(crate) asked: AtomicUsize,
@@ -201,8 +203,12 @@ impl covey_rpc::Service for Service {
         replies.boxed()
     }
 
-    async fn snapshot(&self, chunks: Messages<proto::SnapshotChunk>) -> Result<proto::RaftReply, Status> {
+    async fn snapshot(&self, mut chunks: Messages<proto::SnapshotChunk>) -> Result<proto::RaftReply, Status> {
         self.net.snapshots_sent.fetch_add(1, Ordering::Relaxed);
+        if self.net.without_room.read().contains(&self.node) {
+            chunks.by_ref().take(2).count().await;
+            return Err(Status::resource_exhausted("no room"));
+        }
         let (net, node) = (Arc::clone(&self.net), self.node);
         let chunks = chunks.map(move |chunk| {
             let chunk = chunk?;

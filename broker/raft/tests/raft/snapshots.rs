@@ -239,17 +239,38 @@ async fn a_leader_keeps_entries_for_an_absent_replica_and_purges_them_when_it_ha
     cluster.assert_no_fatal();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_replica_that_is_too_far_behind_does_not_hold_the_log_and_gets_a_snapshot() {
-    let mut cluster = TestCluster::new(Tuning { max_log_behind: 64 << 10, ..tiny() });
+/// Returns a cluster with 2,000 commands, whose stopped node 3 needs a snapshot.
+async fn with_node_3_too_far_behind(max_log_behind: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(Tuning { max_log_behind, ..tiny() });
     cluster.segment_bytes = 32 << 10;
     cluster.form().await;
     cluster.stop(3).await;
     fill(&cluster, 1, 1, 2000).await;
     purged(&cluster, 1000).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replica_that_is_too_far_behind_does_not_hold_the_log_and_gets_a_snapshot() {
+    let mut cluster = with_node_3_too_far_behind(64 << 10).await;
     cluster.start(3, 2).await;
     assert_eq!(cluster.converged(GROUP).await.len(), 2000);
     assert!(cluster.net.snapshots_sent.load(Ordering::Relaxed) > 0);
+    cluster.assert_no_fatal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replica_without_room_for_its_snapshot_holds_no_more_of_the_log_than_an_absent_one() {
+    let mut cluster = with_node_3_too_far_behind(128 << 10).await;
+    cluster.net.without_room.write().insert(3);
+    cluster.start(3, 2).await;
+    eventually("no snapshot was sent", || cluster.net.snapshots_sent.load(Ordering::Relaxed) > 0).await;
+    fill(&cluster, 1, 2001, 5000).await;
+    for id in [1, 2] {
+        eventually("the log did not shrink", || cluster.nodes[&id].log.metrics().bytes < 512 << 10).await;
+    }
+    cluster.net.without_room.write().clear();
+    assert_eq!(cluster.converged(GROUP).await.len(), 5000);
     cluster.assert_no_fatal();
 }
 
