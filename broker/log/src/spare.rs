@@ -39,13 +39,21 @@ pub fn keep(dir: &Path, config: &config::Storage) -> io::Result<()> {
     Ok(fallocate(file, FallocateFlags::empty(), 0, size(space))?)
 }
 
-/// Deletes the file if less than its size is free. Returns whether it was deleted.
+/// Returns whether less than the size of the file is free, so that a start may lack room.
+///
+/// # Errors
+/// The free space cannot be read.
+pub fn is_needed(dir: &Path) -> io::Result<bool> {
+    Space::read(dir).map(|space| space.free < size(space)).map_err(io::Error::other)
+}
+
+/// Deletes the file if it [is needed](is_needed). Returns whether it was deleted.
 ///
 /// # Errors
 /// A file operation failed.
 pub fn release_if_needed(dir: &Path) -> io::Result<bool> {
-    let (path, space) = (dir.join(FILE), Space::read(dir).map_err(io::Error::other)?);
-    if space.free >= size(space) || !path.exists() {
+    let path = dir.join(FILE);
+    if !is_needed(dir)? || !path.exists() {
         return Ok(false);
     }
     fs::remove_file(path).map(|()| true)

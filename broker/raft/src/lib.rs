@@ -77,7 +77,7 @@ pub use network::transfer_time;
 pub use proposals::Pipeline;
 pub use recovery::take_over;
 pub use rows::Rows;
-pub use state_store::{RowReader, remove_abandoned_snapshots};
+pub use state_store::{RowReader, remove_abandoned_snapshots, remove_abandoned_tables};
 pub use types::{
     ChangeError, ChannelError, Channels, Fatal, GroupStatus, InitializeError, Leadership, Member, ProposeError,
     Purpose, ReadError, Response, StartError, StateMachine, StoreError, Tuning,

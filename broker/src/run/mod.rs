@@ -122,7 +122,7 @@ struct Broker {
     log: Log,
 }
 
-/// Runs a broker until `shutdown`. A stopped node stays a member of its cluster.
+/// Runs a broker until `shutdown`. A stopped node stays a member of its cluster. A shutdown during the start ends the process.
 ///
 /// The future is boxed so that its code is generated in this crate: that of an `async fn` is generated in the crate that
 /// polls it, and with this one would come all of the broker.
@@ -131,7 +131,12 @@ struct Broker {
 /// Returns why the broker could not start. Failures after the start end the process.
 pub fn run(options: Options, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     Box::pin(async move {
-        let broker = start(options).await?;
+        let Some(started) = shutdown.run_until_cancelled(start(options)).await else {
+            // The thread that opens the disk cannot be stopped, and may take minutes. The disk is as after a crash.
+            info!("stopped during the start");
+            std::process::exit(0);
+        };
+        let broker = started?;
         shutdown.cancelled().await;
         broker.stop().await;
         Ok(())
@@ -260,13 +265,7 @@ fn open_log(
     metrics: &Arc<Metrics>,
 ) -> Result<(Arc<Identity>, Log), Error> {
     let dir = &config.paths.data;
-    // An error is reported when the groups start.
-    covey_raft::remove_abandoned_snapshots(dir).unwrap_or_default();
-    match spare::release_if_needed(dir) {
-        Ok(true) => warn!("the volume is full: its spare file is deleted, so that what is queued can be delivered"),
-        Ok(false) => {}
-        Err(error) => warn!(%error, "failed to delete the spare file"),
-    }
+    make_room(dir);
     let mut options = segment::Options::new(Arc::new(|error| {
         // The cause tells a full volume from a broken disk.
         let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
@@ -291,6 +290,20 @@ fn open_log(
         }
     };
     Ok((Identity::new(disk, log.clone(), ordinal, config.fence.lease), log))
+}
+
+/// Frees what an interrupted process has left in the data directory, and the spare file if the volume is full nevertheless.
+fn make_room(dir: &Path) {
+    // Their errors are reported when the groups start.
+    covey_raft::remove_abandoned_snapshots(dir).unwrap_or_default();
+    if spare::is_needed(dir).unwrap_or_default() {
+        covey_raft::remove_abandoned_tables(dir).unwrap_or_default();
+    }
+    match spare::release_if_needed(dir) {
+        Ok(true) => warn!("the volume is full: its spare file is deleted, so that what is queued can be delivered"),
+        Ok(false) => {}
+        Err(error) => warn!(%error, "failed to delete the spare file"),
+    }
 }
 
 /// Creates the log of a node with an empty disk, then its marker.

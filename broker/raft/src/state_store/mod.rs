@@ -87,8 +87,8 @@ impl StateStore {
 
     /// Opens the state of a group.
     pub(super) fn group(&self, group: GroupId) -> Result<GroupStore, StoreError> {
-        let generation = read_generation(&self.generation_file(group))?;
-        let current = self.tables_dir(group, generation);
+        let generation = read_generation(&generation_file(&self.dir, group))?;
+        let current = tables_dir(&self.dir, group, generation);
         // A process that was killed before the last fsync of a checkpoint has left it visible, but not durable. The tree is about
         // to delete the former one, and the log will be purged.
         if current.exists() {
@@ -106,14 +106,14 @@ impl StateStore {
             next_generation: AtomicU64::new(generation + 1),
         })
     }
+}
 
-    fn generation_file(&self, group: GroupId) -> PathBuf {
-        self.dir.join(format!("g{}", group.get()))
-    }
+fn generation_file(dir: &Path, group: GroupId) -> PathBuf {
+    dir.join(format!("g{}", group.get()))
+}
 
-    fn tables_dir(&self, group: GroupId, generation: u64) -> PathBuf {
-        self.dir.join(format!("g{}-{generation}", group.get()))
-    }
+fn tables_dir(dir: &Path, group: GroupId, generation: u64) -> PathBuf {
+    dir.join(format!("g{}-{generation}", group.get()))
 }
 
 fn read_generation(path: &Path) -> Result<u64, StoreError> {
@@ -121,10 +121,10 @@ fn read_generation(path: &Path) -> Result<u64, StoreError> {
     String::from_utf8_lossy(&content).parse().map_err(|_| StoreError::lost(path, "has no number"))
 }
 
-/// Returns `g3` for the name `g3-7`; `None` for a name that is not that of a generation.
-fn group_of_generation(name: &str) -> Option<&str> {
-    let (group, generation) = name.split_once('-')?;
-    (group.strip_prefix('g')?.parse::<u16>().is_ok() && generation.parse::<u64>().is_ok()).then_some(group)
+/// Returns group 3 for the name `g3-7`; `None` for a name that is not that of a generation.
+fn group_of_generation(name: &str) -> Option<GroupId> {
+    let (group, generation) = name.strip_prefix('g')?.split_once('-')?;
+    group.parse().ok().filter(|_| generation.parse::<u64>().is_ok()).map(GroupId::new)
 }
 
 /// Removes what an interrupted transfer or installation of a snapshot has left in a data directory whose groups do not run. That may
@@ -143,13 +143,33 @@ pub fn remove_abandoned_snapshots(data: &Path) -> Result<(), StoreError> {
         let entry = entry.map_err(StoreError::file("read", &dir))?;
         let name = entry.file_name();
         let Some(group) = name.to_str().and_then(group_of_generation) else { continue };
-        let current = dir.join(format!("{group}-{}", read_generation(&dir.join(group))?));
+        let current = tables_dir(&dir, group, read_generation(&generation_file(&dir, group))?);
         // The number has no checksum, so this entry may be the real current generation.
         if !current.try_exists().map_err(StoreError::file("read", &current))? {
             return Err(StoreError::lost(&current, "is missing"));
         }
         if entry.path() != current {
             fs::remove_dir_all(entry.path()).map_err(StoreError::file("remove", &entry.path()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the tables that an interrupted compaction or checkpoint has left in a data directory whose groups do not run. The start of a
+/// group does that too, but a broker has to write before. It takes as long as that start takes to open the tables. Blocks.
+///
+/// # Errors
+/// If a file operation fails, or the tables are damaged.
+pub fn remove_abandoned_tables(data: &Path) -> Result<(), StoreError> {
+    let dir = data.join(DIR);
+    if !dir.exists() {
+        return Ok(());
+    }
+    let store = StateStore::open(data, 0, tokio::sync::mpsc::channel(1).0)?;
+    for entry in fs::read_dir(&dir).map_err(StoreError::file("read", &dir))? {
+        let name = entry.map_err(StoreError::file("read", &dir))?.file_name();
+        if let Some(group) = name.to_str().and_then(group_of_generation) {
+            store.group(group)?;
         }
     }
     Ok(())
@@ -325,13 +345,13 @@ impl GroupStore {
     /// Creates an empty generation. It is removed when it is dropped, unless it was installed.
     pub(super) fn new_generation(&self) -> Result<Tables, StoreError> {
         let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
-        Tables::open(&self.store, self.store.tables_dir(self.group, generation), generation, false)
+        Tables::open(&self.store, tables_dir(&self.store.dir, self.group, generation), generation, false)
     }
 
     /// Replaces rows and position by those of a new generation. Durable when it returns.
     pub(super) fn install(&self, view: &View) -> Result<(), StoreError> {
         let _writer = self.writer.lock();
-        let (path, number) = (self.store.generation_file(self.group), view.tables.generation.to_string());
+        let (path, number) = (generation_file(&self.store.dir, self.group), view.tables.generation.to_string());
         sync_dir(&self.store.dir).map_err(StoreError::file("fsync", &self.store.dir))?;
         // Before the file is written: after a failure it may name either generation.
         view.tables.set_current(true);

@@ -1,10 +1,11 @@
-//! After the death of all brokers they start one after the other, in either order.
+//! After the death of all brokers they start one after the other, in either order. A start can be stopped.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use covey_codec::ReasonCode;
 use covey_contract::config::Config;
+use covey_contract::names::{TLS_CA, TLS_CERT, TLS_KEY};
 use covey_tests::Result;
 use covey_tests::client::{Client, Options};
 use covey_tests::local::{Local, free_port};
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::by_hand::{Broker, kill_and_keep_down};
 use super::crash::{publish_all, receive_all, worker_and_dispatcher};
-use super::{folder, quickstart, series};
+use super::{folder, manifest, quickstart, series};
 
 const LIMIT: Duration = Duration::from_mins(2);
 /// Time for which the first broker is watched: a lease, which is several election timeouts.
@@ -84,5 +85,24 @@ async fn killed_brokers_start_one_after_the_other_in_either_order_and_serve_from
     assert_eq!(arrivals, (0..7).collect::<Vec<_>>());
     assert_eq!(lost, 0, "the session survives both starts");
     try_join_all(brokers.map(Broker::kill)).await?;
+    local.crash().await
+}
+
+#[tokio::test]
+async fn sigterm_ends_a_broker_whose_start_takes_long() -> Result<()> {
+    let folder = folder().await?;
+    let local = Local::start(&manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
+    let (file, _no_restart) = (local.config(0), kill_and_keep_down(&local, &[0]).await?);
+    let mut config = Config::load(&file)?;
+    // The broker reads its certificates after its log, and nobody writes to these pipes.
+    config.paths.peer_tls = folder.path().to_owned();
+    let mut make_pipes = tokio::process::Command::new("mkfifo");
+    ensure!(make_pipes.args([TLS_CA, TLS_CERT, TLS_KEY]).current_dir(folder.path()).status().await?.success());
+    let mut stuck = Broker::start(&config, &file.with_file_name("stuck.yaml"), 0)?;
+    until("the broker has read its log", LIMIT, async || stuck.said().contains("log read").then_some(())).await?;
+    stuck.stop().await?;
+    let next = start(&local, 0)?;
+    next.becomes_ready(&local, 0).await?;
+    next.kill().await?;
     local.crash().await
 }

@@ -248,12 +248,11 @@ async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
         backlog.resume().await?;
     }
     fill_all(cluster, &BROKERS, 0).await?;
-    // Two brokers have no spare file, and the remains of a snapshot instead.
-    for broker in [1, 2] {
-        let volume = cluster.volume(broker)?;
-        let abandoned = volume.join("rows/g3-99");
-        std::fs::create_dir(&abandoned)?;
-        match std::fs::rename(volume.join("spare"), abandoned.join("table")) {
+    // Two brokers have no spare file, and the remains of a snapshot or of a compaction instead.
+    let remains = [cluster.volume(1)?.join("rows/g3-99"), cluster.volume(2)?.join("rows/g3-0/tables")];
+    for (broker, folder) in [1, 2].into_iter().zip(&remains) {
+        std::fs::create_dir_all(folder)?;
+        match std::fs::rename(cluster.volume(broker)?.join("spare"), folder.join("999999")) {
             // A checkpoint may have ended the broker already, and its next start deletes the file.
             Err(_) if cluster.has_said(broker, "No space left") => {}
             renamed => renamed?,
@@ -266,6 +265,8 @@ async fn fill_to_the_end(cluster: &Cluster) -> Result<()> {
         BROKERS.iter().all(|broker| cluster.has_said(*broker, "No space left")).then_some(())
     };
     until("each broker says that its volume is full", LIMIT, have_ended).await?;
+    let are_gone = async || remains.iter().all(|folder| !folder.join("999999").exists()).then_some(());
+    until("the remains are deleted", LIMIT, are_gone).await?;
     backlog.drain().await.context("on full volumes")?;
     cluster.says(0, "its spare file is deleted").await?;
     for broker in BROKERS {
