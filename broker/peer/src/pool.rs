@@ -187,9 +187,18 @@ impl Pool {
         }
     }
 
-    /// Returns whether there is a connection to the ordinal for this purpose.
-    pub fn is_connected(&self, ordinal: Ordinal, purpose: Purpose) -> bool {
-        self.inner.slots.lock().get(&(ordinal, purpose)).is_some_and(|slot| slot.ready().is_some())
+    /// Forgets the connections to other nodes with the ordinal of this one. The process that it has replaced may still run, and the
+    /// connections to that one would then never end.
+    pub fn prefer(&self, node: NodeId, ordinal: Ordinal) {
+        for slot in Purpose::ALL.map(|purpose| self.inner.slot(ordinal, purpose)) {
+            slot.ready.rcu(|ready| ready.clone().filter(|ready| ready.node == node));
+        }
+    }
+
+    /// Returns whether there is a connection to the node for this purpose.
+    pub fn is_connected(&self, node: NodeId, ordinal: Ordinal, purpose: Purpose) -> bool {
+        let ready = self.inner.slots.lock().get(&(ordinal, purpose)).and_then(|slot| slot.ready());
+        ready.is_some_and(|ready| ready.node == node)
     }
 }
 

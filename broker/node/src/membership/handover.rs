@@ -270,14 +270,8 @@ impl Membership {
     /// Transfers a leadership to one of the successors that are voters, if possible to one that stays a voter and is in sync.
     async fn hand_over(&self, group: GroupId, successors: &[NodeId], reason: Reason) {
         let ((wanted, _), status) = (voters_of(group, &self.node.roster()), self.node.group_status(group));
-        let voters = successors.iter().copied().filter(|node| status.voters.contains_key(node)).collect();
-        // During a resize this node may be the only voter that stays. One that leaves completes the change.
-        let mut voters = preferring(voters, |node| wanted.contains_key(node));
-
-        // This node cannot store its vote. Without a majority of others, a slow group would have no leader at all.
-        if reason == Reason::HungDisk && voters.len() * 2 <= status.voters.len() {
-            return;
-        }
+        let present: Vec<_> = status.voters.into_keys().collect();
+        let mut voters = eligible(successors, &present, |node| wanted.contains_key(node), reason);
         // The groups are spread, or the load that has slowed this node down would all go to another one.
         let Some(first) = usize::from(group.get()).checked_rem(voters.len()) else { return };
         voters.rotate_left(first);
@@ -288,6 +282,17 @@ impl Membership {
             debug!(%group, %error, "leadership not transferred");
         }
     }
+}
+
+/// Returns the successors that may get the leadership of a group with these voters.
+fn eligible(successors: &[NodeId], voters: &[NodeId], stays: impl Fn(&NodeId) -> bool, reason: Reason) -> Vec<NodeId> {
+    let fit: Vec<_> = successors.iter().copied().filter(|node| voters.contains(node)).collect();
+    // This node cannot store its vote. Without a majority of others, a slow group would have no leader at all.
+    if reason == Reason::HungDisk && fit.len() * 2 <= voters.len() {
+        return Vec::new();
+    }
+    // During a resize this node may be the only voter that stays. One that leaves completes the change.
+    preferring(fit, stays)
 }
 
 /// Returns whether a node and each of the `others` can call each other, as far as the reports tell.
@@ -329,6 +334,12 @@ mod tests {
 
     fn report(can_lead: bool, reaches: &[NodeId]) -> Report {
         Report { can_lead, reaches: reaches.to_vec(), ..Report::default() }
+    }
+
+    #[test]
+    fn a_voter_that_leaves_counts_for_the_majority_without_a_hung_disk() {
+        let eligible = |fit: &[NodeId]| eligible(fit, &[FAR, NEAR, OWN], |node| *node == NEAR, Reason::HungDisk);
+        assert_eq!([eligible(&[FAR, NEAR]), eligible(&[NEAR])], [vec![NEAR], vec![]]);
     }
 
     #[test]

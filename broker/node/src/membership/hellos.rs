@@ -47,20 +47,20 @@ impl Membership {
         let position = self.identity.log().position();
         let uninformed = members.iter().filter(|(_, node)| **node != self.node.id && told.get(node) != Some(&position));
         let hellos = uninformed.map(|(ordinal, node)| async move {
-            let answered = timeout(TIMEOUT, self.say_hello(*ordinal, *node)).await.unwrap_or(false);
-            answered.then_some((*node, position))
+            self.say_hello(*ordinal, Some(*node)).await.then_some((*node, position))
         });
         let answered = join_all(hellos).await;
         told.extend(answered.into_iter().flatten());
     }
 
     /// Returns whether the node has answered.
-    async fn say_hello(&self, ordinal: Ordinal, node: NodeId) -> bool {
-        match self.pool.channel(Some(node), ordinal, Purpose::Data).await {
-            Ok(channel) => self.identity.greet(channel).await.is_ok(),
+    pub(super) async fn say_hello(&self, ordinal: Ordinal, node: Option<NodeId>) -> bool {
+        let hello = async {
             // The pool tries again, and logs why it cannot connect.
-            Err(_) => false,
-        }
+            let channel = self.pool.channel(node, ordinal, Purpose::Data).await.ok()?;
+            self.identity.greet(channel).await.ok()
+        };
+        matches!(timeout(TIMEOUT, hello).await, Ok(Some(_)))
     }
 
     async fn save_disks(&self, members: BTreeSet<NodeId>) {

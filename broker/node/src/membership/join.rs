@@ -58,8 +58,9 @@ impl Membership {
     /// members without it are no majority.
     async fn objection(&self, join: &proto::JoinRequest) -> Option<String> {
         let wanted = (NodeId::new(join.node_id), Ordinal::new(join.ordinal));
+        let voters = self.node.raft.status(GroupId::META).voters;
         let members: Vec<(NodeId, Ordinal)> = {
-            let (voters, state) = (self.node.raft.status(GroupId::META).voters, self.node.meta.state.read());
+            let state = self.node.meta.state.read();
             // The pod of a retired member may be gone, and that member leaves only after the lost disk was replaced. A shard
             // in which it still votes waits for it.
             let counts = |(node, ordinal): &(NodeId, Ordinal)| {
@@ -80,8 +81,8 @@ impl Membership {
             }
         }
         silent.retain(|ordinal| *ordinal != wanted.1);
-        // The former disk counts as lost. Of two members only this one votes.
-        (!silent.is_empty() && (silent.len() + 1) * 2 >= members.len()).then(|| {
+        // The former disk counts as lost. While only this node votes, the disks of the others may all be lost.
+        (voters.len() > 1 && !silent.is_empty() && (silent.len() + 1) * 2 >= members.len()).then(|| {
             let silent: Vec<String> = silent.iter().map(Ordinal::to_string).collect();
             format!("needs a majority without the lost disk and waits for node {}", silent.join(", "))
         })
@@ -104,7 +105,10 @@ impl Membership {
                     break;
                 };
                 if let (true, Ok(cluster)) = (reply.refused.is_empty(), Uuid::parse_str(&reply.cluster_id)) {
-                    return self.bind_admitted(cluster);
+                    self.bind_admitted(cluster);
+                    // The leader may still be connected to the process with the former disk.
+                    self.say_hello(ordinal, None).await;
+                    return;
                 }
                 let asked = reply.ask.map(Ordinal::new);
                 ask = asked.filter(|asked| *asked != ordinal && *asked != self.identity.ordinal());

@@ -92,15 +92,29 @@ impl Membership {
             let outdated = self.node.groups_held().eq(self.node.groups());
             return proto::HelloReply { refused, outdated, ..reply };
         }
-        self.pool.on_call(Ordinal::new(hello.ordinal), from);
+        self.note_caller(node, Ordinal::new(hello.ordinal), from);
         reply
+    }
+
+    /// Directs the connections for an ordinal to a node that has called, unless that one was replaced.
+    fn note_caller(&self, node: NodeId, ordinal: Ordinal, from: IpAddr) {
+        match self.node.members_by_ordinal().get(&ordinal) {
+            Some(member) if *member == node => self.pool.prefer(node, ordinal),
+            Some(_) if self.is_removed(node) => return,
+            _ => {}
+        }
+        self.pool.on_call(ordinal, from);
+    }
+
+    fn is_removed(&self, node: NodeId) -> bool {
+        self.node.meta.state.read().member(node).is_some_and(|member| member.removed)
     }
 
     /// Returns whether a node was removed, and votes in no group that this node holds. Two disks that a recovery has given up are a
     /// majority of the voters that they know, so their entries must not reach the groups here.
     fn is_replaced(&self, node: NodeId) -> bool {
-        let is_removed = self.node.meta.state.read().member(node).is_some_and(|member| member.removed);
-        is_removed && !self.node.groups_held().any(|group| self.node.group_status(group).voters.contains_key(&node))
+        self.is_removed(node)
+            && !self.node.groups_held().any(|group| self.node.group_status(group).voters.contains_key(&node))
     }
 
     /// Returns what this node tells others about itself.
@@ -108,7 +122,7 @@ impl Membership {
         let (heard, mut members) =
             (self.node.router.peers.heard(self.node.config.fence.lease / 2), self.node.members_by_ordinal());
         // On a saturated network the answers wait behind the data for seconds. That is not a cut.
-        members.retain(|ordinal, node| heard.contains(node) || self.pool.is_connected(*ordinal, Purpose::Watch));
+        members.retain(|ordinal, node| heard.contains(node) || self.pool.is_connected(*node, *ordinal, Purpose::Watch));
         Report {
             can_lead: self.node.has_lease() && !self.disk.lock().hangs(),
             reaches: members.into_values().collect(),

@@ -138,7 +138,7 @@ impl Handoff {
     fn is_unreachable(&self, node: NodeId) -> bool {
         let state = self.meta.state.read();
         state.last_hint_for(node).is_some()
-            || state.member(node).is_some_and(|member| !self.pool.is_connected(member.ordinal, Purpose::Watch))
+            || state.member(node).is_some_and(|member| !self.pool.is_connected(node, member.ordinal, Purpose::Watch))
     }
 
     /// Commits the oldest messages without a receipt, and answers their publishers. Returns whether it has done so.

@@ -398,6 +398,24 @@ async fn the_second_of_two_members_may_lose_its_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_new_members_that_never_caught_up_may_both_lose_their_disks() {
+    let mut cluster = TestCluster::fresh(3).await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    cluster.form().await;
+    cluster.all_serve().await;
+    let membership = cluster.nodes[0].as_ref().unwrap().membership.clone();
+    for ordinal in [1, 2] {
+        let lost = JoinRequest { node_id: ordinal.into(), ordinal, incarnation: 1 };
+        assert_eq!(Box::pin(membership.on_join(&lost)).await.refused, "");
+    }
+    cluster.start(1).await;
+    cluster.start(2).await;
+    cluster.all_serve().await;
+    cluster.settled().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_disk_is_replaced_while_the_pods_of_retired_members_are_gone() {
     let mut cluster = TestCluster::formed(5).await;
     subscribe_workers(&cluster).await;

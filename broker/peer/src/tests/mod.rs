@@ -352,7 +352,7 @@ async fn a_lost_connection_is_greeted_again() {
     let old = eventually(&pool).await;
     let address = server.address.to_string();
     drop(server.stop);
-    while pool.is_connected(FIRST, Purpose::Data) {
+    while pool.is_connected(NodeId::new(7), FIRST, Purpose::Data) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let server = start(&tls, Role::Broker, false, &address).await;
@@ -391,6 +391,23 @@ async fn an_address_that_leads_to_another_peer_does_not_keep_the_name_from_being
     assert_eq!((other.hellos.load(Ordering::SeqCst), server.hellos.load(Ordering::SeqCst)), (1, 1));
 }
 
+#[tokio::test]
+async fn a_replacement_is_reached_although_the_former_process_still_runs() {
+    let (tls, new) = (Authority::new().broker(UID), NodeId::new(8));
+    let former = start_broker(&tls).await;
+    let node = Node { id: new.get(), ordinal: FIRST, refuse: false, hellos: Arc::default() };
+    let server = start_node(&tls, Role::Broker, node, &format!("127.0.0.2:{}", former.address.port())).await;
+    let pool = pool(&tls, &former);
+    eventually(&pool).await;
+    assert!(!pool.is_connected(new, FIRST, Purpose::Data));
+    for _ in 0..2 {
+        pool.prefer(new, FIRST);
+        pool.on_call(FIRST, server.address.ip());
+        pool.channel(Some(new), FIRST, Purpose::Data).await.unwrap();
+    }
+    assert_eq!(server.hellos.load(Ordering::SeqCst), 1);
+}
+
 /// Forwards bytes to the server until it is told to drop them.
 async fn start_wire(to: SocketAddr) -> (SocketAddr, CancellationToken) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -421,7 +438,7 @@ async fn a_silent_peer_is_given_up_in_seconds() {
     cut.cancel();
     let waiting = tokio::time::timeout(Duration::from_secs(5), call(channel));
     assert!(waiting.await.expect("the keep alive must end the connection").is_err());
-    assert!(!pool.is_connected(FIRST, Purpose::Raft));
+    assert!(!pool.is_connected(NodeId::new(7), FIRST, Purpose::Raft));
 }
 
 #[tokio::test]
