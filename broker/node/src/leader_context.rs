@@ -6,7 +6,7 @@ use std::time::Duration;
 use covey_contract::log_limited;
 use covey_contract::rate::{NAME_BYTES, cut};
 use covey_core::meta::{Answer, Command};
-use covey_core::shard::{Operation, Outcome, Publication};
+use covey_core::shard::Publication;
 use covey_raft::RaftGroups;
 use covey_types::GroupId;
 use futures::future::BoxFuture;
@@ -93,12 +93,7 @@ impl LeaderContext for NodeLeaderContext {
 
     fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> BoxFuture<'static, Option<bool>> {
         let shard = self.wills.router.shard_client_of(&client).clone();
-        Box::pin(async move {
-            match shard.call(Operation::HasSubscription { client, filter }).await {
-                Ok(Outcome::Known(has)) => Some(has),
-                _ => None,
-            }
-        })
+        Box::pin(async move { shard.has_subscription(client, filter).await })
     }
 
     fn has_room_for_session(&self, of_user: usize) -> bool {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use covey_core::shard::{Operation, Outcome};
 use covey_supervise::sleep_period;
 use covey_types::NodeEpoch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info, trace, warn};
 
 use super::flow::Flow;
@@ -52,6 +52,20 @@ impl ShardClient {
     /// Returns whether the shard's leader has not been found for [`UNREACHABLE_AFTER`].
     pub(crate) fn is_unreachable(&self) -> bool {
         self.state.lock().search.as_ref().is_some_and(Search::is_long)
+    }
+
+    /// Asks whether the session of a client has a subscription. Returns `None` once the shard is unreachable or the epoch has ended, because
+    /// the caller has questions for other shards too.
+    pub(crate) async fn has_subscription(&self, client: Box<str>, filter: Box<str>) -> Option<bool> {
+        let mut answer = self.call(Operation::HasSubscription { client, filter });
+        while !self.is_unreachable() {
+            match timeout(TIDY_INTERVAL, &mut answer).await {
+                Ok(Ok(Outcome::Known(has))) => return Some(has),
+                Ok(_) => break,
+                Err(_) => {}
+            }
+        }
+        None
     }
 
     /// Keeps a link to the leader. It never returns.
@@ -302,16 +316,18 @@ impl Search {
 }
 
 impl State {
-    /// Drops the requests of clients that have gone, once a second while the shard is unreachable. Those clients got no answer, so
+    /// Drops the requests of clients and leaders that wait no more, once a second while the shard is unreachable. They got no answer, so
     /// they send them again.
     fn drop_abandoned_calls(&mut self) {
-        use Operation::{Pubrec, Release, Subscribe, Unsubscribe};
+        use Operation::{HasSubscription, Pubrec, Release, Subscribe, Unsubscribe};
         let is_due = |search: &&mut Search| search.is_long() && search.tidied.elapsed() >= TIDY_INTERVAL;
         let Some(search) = self.search.as_mut().filter(is_due) else { return };
         search.tidied = Instant::now();
         self.calls.retain(|_, call| {
-            let is_request =
-                matches!(call.operation, Subscribe { .. } | Unsubscribe { .. } | Pubrec { .. } | Release { .. });
+            let is_request = matches!(
+                call.operation,
+                Subscribe { .. } | Unsubscribe { .. } | Pubrec { .. } | Release { .. } | HasSubscription { .. }
+            );
             !(is_request && call.answer.is_closed())
         });
     }

@@ -192,6 +192,17 @@ async fn an_unreachable_shard_keeps_no_request_of_a_client_that_has_gone_but_its
     assert_eq!(kept(), (vec![1, 4], 0));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_question_about_a_member_is_given_up_when_its_shard_is_unreachable() {
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), FormatLevel::default(), 0);
+    client.reset(Some(NodeEpoch::FIRST));
+    tokio::spawn(client.clone().run(Arc::new(NoLeader), Arc::new(SlowLeader(mpsc::unbounded_channel().0))));
+    let asked = client.has_subscription("c".into(), "$share/g/a".into());
+    assert_eq!(tokio::time::timeout(Duration::from_secs(12), asked).await, Ok(None));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(client.state.lock().calls.is_empty());
+}
+
 /// A leader that sends ten frames at once, each of which takes longer than a turn to handle. It counts those that are handled.
 struct CostlyFrames(mpsc::UnboundedSender<(ToShard, Option<Charge>)>, AtomicU64);
 

@@ -7,6 +7,7 @@
 mod handout;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ use crate::shard::wire::{Flush, HeldMember, Item};
 
 /// Time that a new leader leaves the nodes for their reports. They find it within a tenth of that.
 const REPORT_TIME: Duration = Duration::from_millis(500);
+/// Longest wait for reports, however many links end meanwhile. A link that keeps failing would otherwise stall the shares.
+const REPORT_TIME_MAX: Duration = Duration::from_secs(2);
 /// Most expired messages of a share that are read in one turn of the leader, and removed by one operation.
 const EXPIRED_PER_TURN: usize = 1000;
 
@@ -54,8 +57,8 @@ pub(super) struct Shares {
     /// The latest connection that was opened, member or not, by share and client id. A `Leave` and a `Join` of a former connection
     /// may still be on their way. An entry ends with its connection or its link.
     opened: HashMap<Box<str>, HashMap<Box<str>, Opened>>,
-    /// When the awaited reports are complete; `None` if none are awaited, or the leader does not serve yet.
-    reports_end: Option<Instant>,
+    /// From when until when reports are awaited; `None` if none are, or the leader does not serve yet.
+    reporting: Option<Range<Instant>>,
 }
 
 /// What handing out leads to.
@@ -87,19 +90,21 @@ impl Shares {
         Self { handouts: state.shares().map(inherited).collect(), ..Self::default() }
     }
 
-    /// Begins to wait for the reports: the nodes are served from now on.
+    /// Begins or extends the wait for reports, which nodes can send from now on.
     pub(super) fn await_reports(&mut self) {
-        self.reports_end = Some(Instant::now() + REPORT_TIME);
+        let now = Instant::now();
+        let began = self.reporting.as_ref().map_or(now, |reporting| reporting.start);
+        self.reporting = Some(began..(now + REPORT_TIME).min(began + REPORT_TIME_MAX));
     }
 
     /// Returns when [`end_reports`](Self::end_reports) is to be called; `None` for never.
     pub(super) fn reports_end(&self) -> Option<Instant> {
-        self.reports_end
+        self.reporting.as_ref().map(|reporting| reporting.end)
     }
 
     /// Hands out from now on what no node has reported.
     pub(super) fn end_reports(&mut self, state: &ShardState) {
-        self.reports_end = None;
+        self.reporting = None;
         for (id, handout) in self.handouts.iter_mut().filter(|(_, handout)| handout.awaits != Reports::None) {
             if handout.awaits == Reports::OfAll {
                 handout.dup_below = state.share(*id).map_or(InboxSeq::FIRST, |share| share.inbox.next());
@@ -186,6 +191,7 @@ impl Shares {
             !clients.is_empty()
         });
         self.opened.shrink_if_sparse();
+        let mut had_takers = false;
         for handout in self.handouts.values_mut() {
             let gone = handout.takers.iter().filter(|(_, taker)| taker.link == link);
             let gone: Vec<Arc<str>> = gone.map(|(client, _)| client.clone()).collect();
@@ -194,8 +200,11 @@ impl Shares {
                     handout.remove(client);
                 }
                 handout.awaits = handout.awaits.max(Reports::OfNode);
-                self.reports_end = Some(Instant::now() + REPORT_TIME);
+                had_takers = true;
             }
+        }
+        if had_takers {
+            self.await_reports();
         }
     }
 

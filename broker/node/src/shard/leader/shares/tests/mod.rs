@@ -1,3 +1,5 @@
+mod reports;
+
 use bytes::Bytes;
 use covey_codec::QoS;
 use covey_core::shard::{Body, Enqueue, Entry, Join, Limits, Operation, Publication, SenderSeq};
@@ -149,54 +151,6 @@ fn what_a_member_did_not_acknowledge_goes_first_to_another_one() {
     world.open("two", 2, 9, &[]);
     // The removal of message 0 is not applied yet: it is still in the inbox.
     assert_eq!(world.hand_out(), [to("two", 1, true), to("two", 2, false)]);
-}
-
-#[test]
-fn a_node_that_is_back_at_once_keeps_the_messages_of_its_members() {
-    let mut world = World::new(&members());
-    world.open("one", 1, 2, &[]);
-    world.publish(2);
-    assert_eq!(world.hand_out().len(), 2);
-    world.open("two", 2, 9, &[]);
-    world.shares.drop_link(1);
-    world.publish(1);
-    assert_eq!(world.hand_out(), [to("two", 2, false)], "only what nobody had");
-    world.open("one", 3, 2, &[1]);
-    world.shares.end_reports(&world.state);
-    assert_eq!(world.hand_out(), [to("two", 0, true)]);
-}
-
-#[test]
-fn a_new_leader_hands_out_what_no_member_has() {
-    let mut world = World::new(&members());
-    world.publish(4);
-    world.shares = Shares::new(&world.state);
-    world.open("one", 1, 9, &[1]);
-    // An acknowledgement that the former leader did not commit is repeated before the member is.
-    world.acknowledge("two", 2);
-    world.open("two", 2, 9, &[]);
-    assert_eq!(world.hand_out(), [], "another node may still report");
-    world.shares.end_reports(&world.state);
-    world.publish(1);
-    let handed: Vec<_> = world.hand_out().into_iter().map(|(_, sequence, dup)| (sequence, dup)).collect();
-    assert_eq!(handed, [(0, true), (3, true), (4, false)]);
-    world.shares.drop_link(1);
-    world.shares.end_reports(&world.state);
-    assert!(world.hand_out().contains(&to("two", 1, true)));
-}
-
-#[test]
-fn reported_messages_stay_where_they_are_whatever_comes_later() {
-    let mut world = World::new(&members());
-    world.publish(2);
-    world.shares = Shares::new(&world.state);
-    world.open("one", 1, 9, &[0, 1]);
-    world.open("two", 2, 9, &[]);
-    world.shares.end_reports(&world.state);
-    assert_eq!(world.hand_out(), []);
-    world.publish(1);
-    let handed: Vec<_> = world.hand_out().into_iter().map(|(_, sequence, dup)| (sequence, dup)).collect();
-    assert_eq!(handed, [(2, false)]);
 }
 
 #[test]
