@@ -47,6 +47,8 @@ struct State {
     waker: Option<Waker>,
     /// True once no further event is taken.
     is_closed: bool,
+    /// True once another connection has the client id, also if the queue was closed before.
+    is_taken_over: bool,
 }
 
 impl Shared {
@@ -76,8 +78,9 @@ impl Sender {
         })
     }
 
-    /// Queues [`Event::Close`] as the last event, however many wait. Only the first call has an effect.
+    /// Queues [`Event::Close`] as the last event, however many wait. Only the first call queues one.
     pub fn close(&self, why: Close) {
+        self.0.state.lock().is_taken_over |= why == Close::TakenOver;
         self.0.change(usize::MAX, |state| {
             state.events.push_back(Event::Close(why));
             state.is_closed = true;
@@ -137,9 +140,9 @@ impl Receiver {
         self.0.state.lock().events.len()
     }
 
-    /// Returns whether the last event says that another connection has taken the client id.
-    pub(crate) fn ends_with_takeover(&self) -> bool {
-        matches!(self.0.state.lock().events.back(), Some(Event::Close(Close::TakenOver)))
+    /// Returns whether another connection has taken the client id. Earlier events may still wait.
+    pub(crate) fn is_taken_over(&self) -> bool {
+        self.0.state.lock().is_taken_over
     }
 
     /// Returns whether no further event is queued.

@@ -4,6 +4,9 @@
 //! qos 1: Sent --PUBACK--> done
 //! qos 2: Sent --PUBREC--> Received --PUBCOMP--> done
 //! ```
+//!
+//! Invariant: only a packet for a delivery that this connection has sent ends it. Otherwise a client could free the window of its session
+//! without reading, and the connection would hold all messages of that session.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -202,46 +205,44 @@ impl Deliveries {
         self.stages.insert(id, Stage::Received);
     }
 
-    /// Handles PUBACK. An unknown identifier is accepted: its delivery may already have been acknowledged.
+    /// Handles PUBACK, and returns whether it ends a delivery. An unknown identifier is ignored: it may be that of an earlier connection.
     ///
     /// # Errors
     /// Fails if the delivery is of QoS 2.
-    pub(super) fn acknowledged(&mut self, id: PacketId) -> Result<(), Ending> {
+    pub(super) fn acknowledged(&mut self, id: PacketId) -> Result<bool, Ending> {
         match self.stages.get(&id) {
-            Some(Stage::Sent(QoS::AtLeastOnce)) => drop(self.stages.remove(&id)),
-            None => {}
-            Some(_) => return Err(Ending::protocol_error("puback for a delivery of qos 2 [MQTT-4.3.3-3]")),
+            Some(Stage::Sent(QoS::AtLeastOnce)) | None => Ok(self.stages.remove(&id).is_some()),
+            Some(_) => Err(Ending::protocol_error("puback for a delivery of qos 2 [MQTT-4.3.3-3]")),
         }
-        Ok(())
     }
 
-    /// Handles PUBREC. `refused` says whether its reason code is an error, which ends the delivery.
+    /// Handles PUBREC, and returns whether it ends a delivery. It does if it is `refused`: its reason code is an error.
     ///
     /// # Errors
     /// Fails if the delivery is of QoS 1.
-    pub(super) fn received(&mut self, id: PacketId, refused: bool) -> Result<(), Ending> {
+    pub(super) fn received(&mut self, id: PacketId, refused: bool) -> Result<bool, Ending> {
         match self.stages.get_mut(&id) {
-            Some(Stage::Sent(QoS::ExactlyOnce) | Stage::Received) if refused => drop(self.stages.remove(&id)),
+            Some(Stage::Sent(QoS::ExactlyOnce) | Stage::Received) if refused => {
+                return Ok(self.stages.remove(&id).is_some());
+            }
             Some(stage @ (Stage::Sent(QoS::ExactlyOnce) | Stage::Received)) => *stage = Stage::Received,
             None => {}
             Some(Stage::Sent(_)) => {
                 return Err(Ending::protocol_error("pubrec for a delivery of qos 1 [MQTT-4.3.2-3]"));
             }
         }
-        Ok(())
+        Ok(false)
     }
 
-    /// Handles PUBCOMP.
+    /// Handles PUBCOMP, and returns whether it ends a delivery.
     ///
     /// # Errors
     /// Fails if the delivery is of QoS 1 or its PUBREC is missing.
-    pub(super) fn completed(&mut self, id: PacketId) -> Result<(), Ending> {
+    pub(super) fn completed(&mut self, id: PacketId) -> Result<bool, Ending> {
         match self.stages.get(&id) {
-            Some(Stage::Received) => drop(self.stages.remove(&id)),
-            None => {}
-            Some(Stage::Sent(_)) => return Err(Ending::protocol_error("pubcomp before pubrec [MQTT-4.3.3-4]")),
+            Some(Stage::Received) | None => Ok(self.stages.remove(&id).is_some()),
+            Some(Stage::Sent(_)) => Err(Ending::protocol_error("pubcomp before pubrec [MQTT-4.3.3-4]")),
         }
-        Ok(())
     }
 }
 

@@ -38,10 +38,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                 self.report_completed(completed);
                 self.on_publish(publish, size)?;
             }
-            Packet::PubAck(ack) => completed.push(self.on_puback(ack.packet_id)?),
+            Packet::PubAck(ack) => completed.extend(self.on_puback(ack.packet_id)?),
             Packet::PubRec(ack) => self.on_pubrec(&ack)?,
             Packet::PubRel(ack) => self.on_pubrel(ack.packet_id)?,
-            Packet::PubComp(ack) => completed.push(self.on_pubcomp(ack.packet_id)?),
+            Packet::PubComp(ack) => completed.extend(self.on_pubcomp(ack.packet_id)?),
             Packet::Subscribe(subscribe) => self.on_subscribe(subscribe, size)?,
             Packet::Unsubscribe(unsubscribe) => {
                 // A share gives the unacknowledged messages of a member that leaves to another member.
@@ -163,28 +163,27 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         Ok(())
     }
 
-    fn on_puback(&mut self, id: PacketId) -> Result<PacketId, Ending> {
-        self.deliveries.acknowledged(id)?;
+    /// Returns the id if its delivery is complete.
+    fn on_puback(&mut self, id: PacketId) -> Result<Option<PacketId>, Ending> {
+        let is_complete = self.deliveries.acknowledged(id)?;
         self.deliver_waiting();
-        Ok(id)
+        Ok(is_complete.then_some(id))
     }
 
-    fn on_pubcomp(&mut self, id: PacketId) -> Result<PacketId, Ending> {
-        self.deliveries.completed(id)?;
+    /// Returns the id if its delivery is complete.
+    fn on_pubcomp(&mut self, id: PacketId) -> Result<Option<PacketId>, Ending> {
+        let is_complete = self.deliveries.completed(id)?;
         self.deliver_waiting();
-        Ok(id)
+        Ok(is_complete.then_some(id))
     }
 
     /// Handles PUBREC: the client received a QoS 2 message, or refuses it ([MQTT-4.3.3-4]).
     fn on_pubrec(&mut self, ack: &Ack) -> Result<(), Ending> {
         let (id, refused) = (ack.packet_id, ack.reason.is_error());
-        self.deliveries.received(id, refused)?;
-        if refused {
+        if self.deliveries.received(id, refused)? {
             self.session.acknowledge(id);
             self.deliver_waiting();
-            return Ok(());
-        }
-        if self.deliveries.may_release(id) {
+        } else if !refused && self.deliveries.may_release(id) {
             self.release_delivery(id);
         }
         Ok(())

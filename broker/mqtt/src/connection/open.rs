@@ -247,7 +247,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Ends the session and frees all that the connection holds, except its slot and what is left to send.
     fn end(mut self, mut ending: Ending) -> (Slot, Option<Goodbye>) {
         // After a takeover the shard decides on the will.
-        ending.ended.drop_will = ending.ended.drop_will || (ending.closed != Closed::TakenOver && self.discards_will());
+        ending.ended.drop_will = ending.ended.drop_will || (!self.events.is_taken_over() && self.discards_will());
         // Frees its seat before the client learns of the end.
         self.pace = None;
         self.report_unsent();
@@ -338,7 +338,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     async fn catch_up<IO: AsyncRead + Unpin>(&mut self, io: &mut IO) -> Result<(), Ending> {
         // Without events the loop reads anyway. If they pile up meanwhile, QoS 0 messages would be dropped.
         let tolerated = 1..self.events.waiting() + PACKETS_PER_TURN;
-        for _ in 0..CATCH_UP_TURNS {
+        let turns = if self.events.is_taken_over() { 0 } else { CATCH_UP_TURNS };
+        for _ in 0..turns {
             let has_more = self.decode()?;
             let has_input = self.is_readable() && (has_more || self.read_now(io).await?);
             if !has_input || !tolerated.contains(&self.events.waiting()) {

@@ -28,9 +28,11 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn handle_events(&mut self) -> Result<bool, Ending> {
         let began = self.checks_deliveries.then(Instant::now);
         for _ in 0..EVENTS_PER_TURN {
-            let Some(event) = self.output.has_room().then(|| self.events.try_recv()).flatten() else {
-                return Ok(false);
-            };
+            if !self.output.has_room() {
+                // A slow client could otherwise publish until it has read all earlier events ([MQTT-3.1.4-3]).
+                return if self.events.is_taken_over() { Err(Close::TakenOver.into()) } else { Ok(false) };
+            }
+            let Some(event) = self.events.try_recv() else { return Ok(false) };
             self.on_event(event)?;
             if began.is_some_and(|began| began.elapsed() >= TURN) {
                 break;

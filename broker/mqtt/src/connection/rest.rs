@@ -75,7 +75,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
             self.replies.ignore_subscriptions();
             // After a takeover the next connection may have published newer messages.
-            discards |= !self.is_readable() || self.events.ends_with_takeover();
+            discards |= !self.is_readable() || self.events.is_taken_over();
             let has_more = if discards { self.discard_packets()? } else { self.decode()? };
             let has_input = has_more || timeout_at(patience.until, self.read_more(io, true)).await == Ok(true);
             if !has_input || !patience.next_turn().await {

@@ -467,11 +467,12 @@ pub(super) async fn offer<IO: AsyncWrite + Unpin>(io: &mut IO, output: &mut Outp
 
 /// Reads once without waiting. Returns `None` if nothing has arrived.
 pub(super) async fn peek_read<IO: AsyncRead + Unpin>(io: &mut IO, input: &mut Input) -> io::Result<Option<Progress>> {
-    poll_fn(|cx| match input.poll_read(io, cx) {
-        Poll::Ready(read) => Poll::Ready(read.map(|count| Some(Progress::of_read(count)))),
-        Poll::Pending => Poll::Ready(Ok(None)),
-    })
-    .await
+    let mut peek = |cx: &mut Context<'_>| match input.poll_read(io, cx) {
+        Poll::Ready(read) => Some(read.map(Progress::of_read)),
+        Poll::Pending => None,
+    };
+    // Twice, because TLS is pending once after many bytes, to let other tasks run.
+    poll_fn(|cx| Poll::Ready(peek(cx).or_else(|| peek(cx)).transpose())).await
 }
 
 /// Reads once without waiting, unless bytes are buffered, and returns the number of new bytes; `None` if the stream has ended with

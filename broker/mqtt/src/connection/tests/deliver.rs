@@ -348,6 +348,8 @@ async fn pubrels_leave_in_the_order_of_their_pubrecs_4_6_0_4() {
 async fn a_pubrec_with_an_error_ends_the_message_without_pubrel_4_3_3() {
     let bench = Bench::new();
     let mut client = bench.connect(V5).await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::ExactlyOnce, Some(3), 0))).await;
+    client.recv().await;
     client.send(Packet::PubRec(Ack::new(id(3), ReasonCode::UnspecifiedError))).await;
     client.ping().await;
     assert_eq!(bench.fake.calls(), [Call::Acknowledge(id(3))]);

@@ -4,7 +4,7 @@ use covey_codec::packet::{Ack, Publish, PublishProperties};
 use covey_codec::{Packet, QoS, ReasonCode};
 use tokio::time::sleep;
 
-use super::client::{id, publish};
+use super::client::{connect, id, publish};
 use super::deliver::delivery;
 use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5};
@@ -62,4 +62,23 @@ async fn a_puback_with_an_error_ends_a_delivery_4_4_0_2() {
     client.send(Packet::PubAck(Ack::new(id(3), ReasonCode::UnspecifiedError))).await;
     client.ping().await;
     assert_eq!(bench.fake.calls(), [Call::Acknowledge(id(3))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acknowledgement_ends_no_delivery_that_was_not_sent() {
+    let bench = Bench::new();
+    let mut request = connect(V5);
+    request.properties.receive_maximum = Some(1);
+    let mut client = bench.connect_with(request).await;
+    for packet in [1, 2] {
+        bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(packet), 0))).await;
+    }
+    client.recv().await;
+    // The connection keeps the second delivery, and has not got the third.
+    for packet in [id(2), id(3)] {
+        let refusal = Packet::PubRec(Ack::new(packet, ReasonCode::UnspecifiedError));
+        client.send_all([Packet::PubAck(Ack::success(packet)), Packet::PubComp(Ack::success(packet)), refusal]).await;
+    }
+    client.ping().await;
+    assert_eq!(bench.fake.calls(), []);
 }

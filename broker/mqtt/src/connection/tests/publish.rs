@@ -166,6 +166,8 @@ async fn publishes_are_begun_at_once_and_the_client_is_read_while_they_are_held(
     let mut client = bench.connect(V5).await;
     bench.fake.set(|state| state.hold = true);
     client.send_all((1..=4).map(|id| Packet::Publish(publish(QoS::AtLeastOnce, id)))).await;
+    bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(900), 0))).await;
+    client.recv().await;
     client.send(Packet::PubAck(Ack::success(id(900)))).await;
     client.ping().await;
     assert_eq!(published(&bench.fake.calls()).len(), 4);

@@ -439,3 +439,22 @@ async fn the_unread_publishes_of_a_stalled_connection_are_routed_only_if_it_brea
         assert_eq!(begun(&bench), routed, "{close:?}, broken: {is_broken}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_behind_does_not_keep_its_connection_after_a_takeover_3_1_4_3() {
+    for closes in [&[Close::TakenOver][..], &[Close::QueueFull, Close::TakenOver]] {
+        let bench = Bench::new();
+        let mut client = behind_large_messages(&bench).await;
+        closes.iter().for_each(|why| bench.fake.close(*why));
+        client.send_all(vec![Packet::Publish(publish(QoS::AtMostOnce, 0)); 1000]).await;
+        let mut messages = 0;
+        let last = loop {
+            match client.recv().await {
+                Packet::Publish(_) => messages += 1,
+                other => break other,
+            }
+        };
+        assert_eq!(last, Packet::Disconnect(Disconnect::new(ReasonCode::SessionTakenOver)));
+        assert!(messages <= 2 && begun(&bench) <= 64, "{messages} messages, {} publishes", begun(&bench));
+    }
+}

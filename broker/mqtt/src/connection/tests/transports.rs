@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use covey_codec::packet::{Ack, Disconnect};
+use covey_codec::packet::{Ack, Connect, Disconnect, Publish};
 use covey_codec::{Packet, ProtocolVersion, QoS, ReasonCode, encode};
 use covey_contract::config::WebSocket;
 use futures::{SinkExt as _, StreamExt as _};
@@ -17,11 +17,11 @@ use tokio_rustls::TlsConnector;
 use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::{ClientRequestBuilder, Message};
 
-use super::client::{Stream, connect, id, publish, subscribe, unsubscribe};
+use super::client::{Client, Stream, connect, id, publish, subscribe, unsubscribe};
 use super::counts::Count;
 use super::fake::Call;
-use super::{BOTH, Bench, SECOND, V5};
-use crate::connection::{Closed, Rejected};
+use super::{BOTH, Bench, SECOND, V5, limits};
+use crate::connection::{Closed, Limits, Rejected};
 use crate::listener::Transport;
 use crate::listener::certificate::tests::trusted;
 
@@ -241,4 +241,28 @@ async fn the_answer_to_a_close_frame_waits_until_the_disconnect_before_it_is_com
     timeout(SECOND, frames.next()).await.expect_err("nothing is committed");
     bench.fake.complete(0);
     assert!(timeout(SECOND, frames.next()).await.unwrap().unwrap().unwrap().is_close());
+}
+
+/// The task of the connection waits for its turn beyond the keep alive. It chooses at random what it handles first.
+#[tokio::test(start_paused = true)]
+async fn a_large_packet_that_has_arrived_over_tls_meanwhile_counts_for_the_keep_alive() {
+    let port = Port::new("mqtts");
+    for _ in 0..32 {
+        let bench = Bench::with(Limits { max_packet_size: 256 << 10, held_bytes_max: 1 << 20, ..limits() });
+        let (near, far) = duplex(256 << 10);
+        let mut task = Box::pin(port.transport.clone().serve(far, bench.arrival(), bench.context.clone()));
+        let admitted = async {
+            let mut client = Client::new(port.tls.connect("broker".try_into().unwrap(), near).await.unwrap(), V5);
+            client.send(Packet::Connect(Box::new(Connect { keep_alive: 2, ..connect(V5) }))).await;
+            client.connack().await;
+            client
+        };
+        let (mut client, _) = tokio::join!(admitted, timeout(SECOND, &mut task));
+        client
+            .send(Packet::Publish(Publish { payload: vec![0; 200_000].into(), ..publish(QoS::AtLeastOnce, 1) }))
+            .await;
+        sleep(10 * SECOND).await;
+        tokio::spawn(task);
+        client.expect_ack(Packet::PubAck, 1, ReasonCode::Success).await;
+    }
 }

@@ -15,7 +15,7 @@ use super::fake::Call;
 use super::{Bench, PEER, SECOND, V5, limits};
 use crate::connection::{ClientCount, Closed, Limits, Rejected};
 use crate::listener::{Listener, Transport};
-use crate::session::{Close, Event};
+use crate::session::Close;
 
 fn ann(client_id: &str) -> Connect {
     Connect { client_id: text(client_id), username: Some(text("ann")), password: Some("secret".into()), ..connect(V5) }
@@ -136,7 +136,7 @@ async fn a_connection_that_was_taken_over_does_not_report_its_will_as_dropped() 
     let bench = Bench::new();
     let mut client = bench.connect_with(with_will(ann("c"))).await;
     bench.rules.deny("gone");
-    bench.fake.tell(Event::Close(Close::TakenOver)).await;
+    bench.fake.close(Close::TakenOver);
     client.expect_end(ReasonCode::SessionTakenOver).await;
     bench.all_over().await;
     assert!(!bench.counts.has(Count::NotAllowed(QoS::AtLeastOnce)) && bench.rules.recorded.lock().is_empty());

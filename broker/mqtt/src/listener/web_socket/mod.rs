@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use covey_contract::config::WebSocket as Settings;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite;
 use tungstenite::handshake::server::{ErrorResponse, Request, Response};
@@ -35,6 +35,9 @@ const EMPTY_PERIOD: Duration = Duration::from_secs(10);
 const PING_BYTES: u64 = 4;
 /// The subprotocol ([MQTT-6.0.0-3]), and that of MQTT 3.1, which libraries still ask for.
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
+/// The answer to a request that asks for no WebSocket of this version (RFC 6455, 4.2.1 and 4.4).
+const NO_UPGRADE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nSec-WebSocket-Version: 13\r\n\r\n\
+    this is not a request for a WebSocket; a proxy must pass on the headers Upgrade and Connection\n";
 
 /// First byte of a header: the last frame of a message.
 const FINAL: u8 = 0x80;
@@ -56,7 +59,7 @@ const POLICY_VIOLATION: u16 = 1008;
 /// Answers the HTTP request of a client and returns the stream of its MQTT packets.
 ///
 /// # Errors
-/// Fails if the request is too long, is for another path or origin, or does not offer the subprotocol `mqtt`.
+/// Fails if the request is too long, asks for no WebSocket, is for another path or origin, or does not offer the subprotocol `mqtt`.
 #[expect(clippy::result_large_err, reason = "the type of the library")]
 pub(super) async fn accept<IO>(mut io: IO, settings: &Settings) -> Result<WebSocket<IO>, tungstenite::Error>
 where
@@ -67,8 +70,12 @@ where
     let config = WebSocketConfig::default().read_buffer_size(1).write_buffer_size(0);
     let request = head::read(&mut io).await?;
     let stream = tokio::io::join(request.as_slice(), &mut io);
-    tokio_tungstenite::accept_hdr_async_with_config(stream, check, Some(config)).await?;
-    Ok(WebSocket::new(io))
+    let accepted = tokio_tungstenite::accept_hdr_async_with_config(stream, check, Some(config)).await.map(drop);
+    // The library has sent no answer then.
+    if let Err(tungstenite::Error::Protocol(_)) = accepted {
+        io.write_all(NO_UPGRADE).await.and(io.flush().await).ok();
+    }
+    accepted.map(|()| WebSocket::new(io))
 }
 
 /// Chooses the subprotocol, or says why the request is refused.

@@ -196,6 +196,18 @@ async fn requests_for_something_else_are_refused() {
 }
 
 #[tokio::test]
+async fn a_request_that_asks_for_no_web_socket_of_this_version_gets_an_answer() {
+    let settings = Settings { path: "/mqtt".into(), origins: vec![] };
+    for headers in ["", "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 8\r\n"] {
+        let ((mut near, far), mut answer) = (duplex(4096), String::new());
+        near.write_all(format!("GET /mqtt HTTP/1.1\r\nHost: broker\r\n{headers}\r\n").as_bytes()).await.unwrap();
+        accept(far, &settings).await.unwrap_err();
+        near.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 400 ") && answer.contains("Version: 13\r\n"), "{answer:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_request_without_end_is_refused() {
     let settings = Settings { path: "/mqtt".into(), origins: vec![] };
     let (mut near, far) = duplex(64 * 1024);
