@@ -313,7 +313,8 @@ impl Watches {
     }
 
     fn on_child(&self, child: &Metadata) {
-        self.changed(owner_of(child));
+        // Somebody may have replaced it without its owner.
+        self.changed(owner_of(child).or_else(|| labelled_cluster(child)));
     }
 
     fn on_part(&self, part: &Metadata) {

@@ -261,7 +261,7 @@ fn was_held(inputs: &Inputs) -> bool {
 pub(crate) fn note_revisions(memory: &mut Memory, access: &ProjectedAccess, acls: &[MqttAcl]) {
     let revision = access.projection.document.revision;
     let outcomes = &access.projection.outcomes;
-    memory.acls_since.note(acls, revision);
+    memory.acls_since.note(acls, &access.projection.acls, revision);
     memory.since_revisions.extend(access.projection.changed.iter().map(|object| (object.clone(), revision)));
     if access.only.is_none() {
         memory.since_revisions.retain(|object, _| outcomes.contains_key(object));

@@ -54,18 +54,23 @@ impl Acls {
     }
 }
 
-/// The revision since which each `MqttAcl` has its generation, by name.
+/// The revision since which the present rules of each `MqttAcl` are in the document, by name.
 #[derive(Debug, Default)]
-pub(crate) struct Since(BTreeMap<String, (Option<i64>, u64)>);
+pub(crate) struct Since(BTreeMap<String, (Option<Version>, u64)>);
+
+/// Uid and generation of an object whose rules are in the document for all its users.
+type Version = (Option<String>, Option<i64>);
 
 impl Since {
-    /// Notes that these are the `MqttAcl`s at this revision.
-    pub(crate) fn note(&mut self, acls: &[MqttAcl], revision: u64) {
+    /// Notes that these are the `MqttAcl`s at this revision, with their outcomes by name.
+    pub(crate) fn note(&mut self, acls: &[MqttAcl], outcomes: &BTreeMap<String, AclOutcome>, revision: u64) {
         let former = std::mem::take(&mut self.0);
         self.0.extend(acls.iter().map(|acl| {
-            let (name, generation) = (acl.name_any(), acl.metadata.generation);
-            let known = former.get(&name).filter(|(known, _)| *known == generation).copied();
-            (name, known.unwrap_or((generation, revision)))
+            let name = acl.name_any();
+            let waits = outcomes.get(&name).is_some_and(|one| one.held.is_some() || one.without_room.is_some());
+            let version = (!waits).then(|| (acl.uid(), acl.metadata.generation));
+            let since = former.get(&name).filter(|(known, _)| *known == version).map_or(revision, |(_, since)| *since);
+            (name, (version, since))
         }));
     }
 
@@ -147,11 +152,23 @@ mod tests {
     }
 
     #[test]
+    fn rules_that_have_waited_or_belong_to_a_new_object_count_from_a_later_revision() {
+        let (mut acls, mut since) = ([acl("common", "subjects: {}, rules: []")], Since::default());
+        let held = AclOutcome { held: Some(Affected { count: 1, first: "press".into() }), ..AclOutcome::default() };
+        since.note(&acls, &[("common".to_owned(), held)].into(), 5);
+        since.note(&acls, &BTreeMap::new(), 6);
+        assert_eq!(since.of(&acls[0]), 6);
+        acls[0].metadata.uid = Some("another".into());
+        since.note(&acls, &BTreeMap::new(), 7);
+        assert_eq!(since.of(&acls[0]), 7);
+    }
+
+    #[test]
     fn the_status_says_whether_the_rules_are_in_force_and_why_not() {
         let acl = acl("common", "subjects: {}, rules: []");
         let mut since = Since::default();
-        since.note(std::slice::from_ref(&acl), 7);
-        since.note(std::slice::from_ref(&acl), 9);
+        since.note(std::slice::from_ref(&acl), &BTreeMap::new(), 7);
+        since.note(std::slice::from_ref(&acl), &BTreeMap::new(), 9);
         let users = |count| Some(Affected { count, first: "press".into() });
         let selecting = || AclOutcome { users: 3, ..AclOutcome::default() };
         for (outcome, revision, status, reason, part) in [

@@ -86,11 +86,18 @@ pub(crate) fn why_kept(
         return Some("no other node has its data, so keep the claim, or restore the volume from a backup");
     }
     // An image that takes sound disks for damaged would cost each node its volume in turn.
-    let revisions = || nodes.iter().filter_map(|other| Some(&other.pod.as_ref()?.revision));
     let own = &node.pod.as_ref()?.revision;
-    let is_first = revisions().count() > 1 && revisions().filter(|revision| *revision == own).count() == 1;
-    (problem.cause == Cause::DiskDamaged && is_first)
-        .then_some("no other node runs its template, which may be at fault, so take the rollout back first")
+    let others = nodes.iter().filter(|other| other.ordinal != node.ordinal);
+    let (alike, unlike): (Vec<_>, Vec<_>) =
+        others.filter_map(|other| Some((other, other.pod.as_ref()?))).partition(|(_, pod)| pod.revision == *own);
+    // A node that was added with this template has begun with an empty disk, and proves nothing.
+    let is_added = |one: &Node| {
+        one.report.as_ref().is_none_or(|report| report.incarnation == 1)
+            && unlike.iter().all(|(other, _)| other.ordinal < one.ordinal)
+    };
+    let is_unproved = !unlike.is_empty() && alike.iter().all(|(one, _)| is_added(one));
+    (problem.cause == Cause::DiskDamaged && is_unproved)
+        .then_some("its template has read no other disk and may be at fault, so take the rollout back first")
 }
 
 /// Returns what happens to the claim of a node that needs another volume, or what a person has to do. `can_spare` is true if
@@ -121,6 +128,7 @@ pub(crate) fn remedy(
 
 #[cfg(test)]
 mod tests {
+    use covey_contract::proto::StatusReply;
     use serde_json::{Value, json};
 
     use super::*;
@@ -149,6 +157,22 @@ mod tests {
             why_kept(&problem, &nodes[0], &nodes[..1], Some("c1")).is_some_and(|why| why.starts_with("no other node"))
         );
         assert_eq!(why_kept(&problem, &nodes[0], &nodes, Some("c1")), None);
+    }
+
+    #[test]
+    fn new_nodes_do_not_prove_that_a_template_reads_the_disks_of_the_former_one() {
+        let problem = Problem { cause: Cause::DiskDamaged, message: String::new() };
+        let is_kept = |revisions: [&str; 5], starts_of_last: Option<u64>| {
+            let mut nodes = super::super::node_samples::nodes(revisions);
+            for (node, starts) in nodes.iter_mut().zip([Some(1), Some(1), None, Some(1), starts_of_last]) {
+                node.report = starts.map(|incarnation| StatusReply { incarnation, ..StatusReply::default() });
+            }
+            why_kept(&problem, &nodes[2], &nodes, None).is_some()
+        };
+        let grown = ["old", "old", "new", "new", "new"];
+        assert_eq!([Some(1), None, Some(2)].map(|starts| is_kept(grown, starts)), [true, true, false]);
+        assert!(!is_kept(["new"; 5], Some(1)), "no rollout is under way");
+        assert!(!is_kept(["old", "old", "old", "new", "new"], Some(1)), "it was taken back");
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub struct PodFacts {
     pub unready_since: Option<Timestamp>,
     /// When the Ready condition became true. Absent while it is not.
     pub ready_since: Option<Timestamp>,
+    /// True if the kubelet reports a container as not ready. The pods of a silent machine are unready without that.
+    pub has_unready_container: bool,
     pub terminating: bool,
     /// Template revision of the pod.
     pub revision: Option<String>,
@@ -158,6 +160,7 @@ fn facts(pod: &Pod) -> PodFacts {
         ready: is_ready,
         unready_since: since.filter(|_| !is_ready).or(unseen_since),
         ready_since: since.filter(|_| is_ready),
+        has_unready_container: conditions.iter().any(|one| one.type_ == "ContainersReady" && one.status == "False"),
         terminating: pod.metadata.deletion_timestamp.is_some(),
         revision: pod.metadata.labels.as_ref().and_then(|labels| labels.get(build::REVISION_LABEL).cloned()),
     }

@@ -103,12 +103,16 @@ async fn a_hundred_idle_clusters_cost_few_requests_and_a_change_is_seen_at_once(
 
 /// Changes objects of an idle cluster, whose inputs the operator has kept.
 async fn changes_are_seen(client: &Client, node: &broker::Node) {
+    let services: Api<Service> = Api::namespaced(client.clone(), "default");
+    let orphan = Patch::Merge(json!({"metadata": {"ownerReferences": null}}));
+    services.patch(&name(7), &PatchParams::default(), &orphan).await.unwrap();
+    let is_owned = async || services.get(&name(7)).await.unwrap().metadata.owner_references.is_some();
+    until("a Service without an owner is adopted", is_owned).await;
     let user = json!({"metadata": {"name": "late"}, "spec": {"clusterRef": {"name": name(7)}}});
     users(client).create(&PostParams::default(), &serde_json::from_value(user).unwrap()).await.unwrap();
     until("a new user is enforced", async || node.state.lock().access.users == 1).await;
     users(client).delete("late", &DeleteParams::default()).await.unwrap();
     until("a deleted user is gone", async || node.state.lock().access.users == 0).await;
-    let services: Api<Service> = Api::namespaced(client.clone(), "default");
     services.delete(&name(7), &DeleteParams::default()).await.unwrap();
     until("a deleted Service comes back", async || services.get_opt(&name(7)).await.unwrap().is_some()).await;
     let deleted = format!("{}-access", name(7));

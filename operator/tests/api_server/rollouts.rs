@@ -1,14 +1,16 @@
 //! What happens before the first pod of a new template is evicted.
 
+use covey_operator::cluster::reconcile::reconcile;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan as _};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{LimitRange, Pod, ResourceQuota};
+use k8s_openapi::api::core::v1::{LimitRange, Pod, ResourceQuota, Secret};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 
 use super::passes::{condition, context, create_cluster, pass};
+use super::volumes::{form_three_nodes, set_revision};
 use super::{broker, clusters, started, until};
 
 /// Forms a cluster of one node, whose pod then runs an earlier template.
@@ -147,4 +149,33 @@ async fn a_rollout_waits_for_its_approval_its_window_and_other_clusters() {
     assert!(asked.fleet.enter(&other).is_err());
     set(json!({"spec": {"paused": true}})).await;
     assert_eq!(asked.fleet.enter(&other), Ok(()), "a paused cluster holds up no other");
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_rollout_whose_new_pod_fails_keeps_its_turn_in_a_pass_that_cannot_apply_a_child() {
+    let server = started().await;
+    let client = &server.client;
+    create_cluster(client, json!({"replicas": 3})).await;
+    let (_, [_first, _second, third]) = form_three_nodes(client).await;
+    let sets: Api<StatefulSet> = Api::namespaced(client.clone(), "default");
+    let status = json!({"status": {"replicas": 3, "observedGeneration": 99, "updateRevision": "next"}});
+    sets.patch_status("prod", &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
+    set_revision(client, "prod-2", "next").await;
+    drop(third);
+    let unready = json!({"type": "Ready", "status": "False", "lastTransitionTime": "2020-01-01T00:00:00Z"});
+    let status = Patch::Merge(json!({"status": {"conditions": [unready]}}));
+    let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
+    pods.patch_status("prod-2", &PatchParams::default(), &status).await.unwrap();
+    let (asked, other) = (context(client), ("iot".to_owned(), "other".to_owned()));
+    asked.fleet.enter(&("default".to_owned(), "prod".to_owned())).unwrap();
+    pass(&asked).await;
+    assert_eq!(condition(client, "Progressing").await.reason, "NewTemplateFails");
+    assert!(asked.fleet.enter(&other).is_err());
+
+    let broken = Patch::Merge(json!({"stringData": {"tls.key": "not a key"}}));
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), "default");
+    secrets.patch("prod-peer-ca", &PatchParams::default(), &broken).await.unwrap();
+    Box::pin(reconcile(&asked, "default", "prod")).await.unwrap_err();
+    assert!(asked.fleet.enter(&other).is_err());
 }

@@ -121,9 +121,10 @@ async fn volumes_grow_claims_first_and_the_pods_stay() {
     let growing = condition(client, "Resizing").await;
     assert_eq!((growing.status.as_str(), growing.reason.as_str()), ("True", "VolumesGrow"));
     pass_of_another(client).await;
-    assert_eq!(condition(client, "Ready").await.reason, "AllNodesReady", "the StatefulSet is waited for");
+    assert_eq!(condition(client, "Ready").await.reason, "Rolling", "the template may have changed too");
     collect(client).await;
     pass_of_another(client).await;
+    assert_eq!(condition(client, "Ready").await.reason, "Rolling", "no controller has seen the new StatefulSet");
     assert_eq!(template_size(sets(client).get("prod").await.unwrap()), "20Gi");
     assert_eq!(condition(client, "Resizing").await.message, "the storage driver enlarges data-prod-0");
     let pending = json!([{"type": "FileSystemResizePending", "status": "True"}]);
@@ -169,7 +170,7 @@ async fn set_ready(client: &Client, name: &str, ready: &str) {
 }
 
 /// Starts three nodes, and runs the passes that form their cluster.
-async fn form_three_nodes(client: &Client) -> (Arc<Context>, [broker::Node; 3]) {
+pub(crate) async fn form_three_nodes(client: &Client) -> (Arc<Context>, [broker::Node; 3]) {
     let context = context(client);
     pass(&context).await;
     let nodes =
@@ -236,7 +237,7 @@ async fn a_volume_that_is_lost_with_its_machine_is_replaced_only_while_the_other
     assert!(pods(client).get_opt("prod-1").await.unwrap().is_none(), "the pod is kept");
 }
 
-async fn set_revision(client: &Client, name: &str, revision: &str) {
+pub(crate) async fn set_revision(client: &Client, name: &str, revision: &str) {
     let label = Patch::Merge(json!({"metadata": {"labels": {"controller-revision-hash": revision}}}));
     pods(client).patch(name, &PatchParams::default(), &label).await.unwrap();
 }

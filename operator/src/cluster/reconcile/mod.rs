@@ -256,7 +256,7 @@ impl Pass<'_> {
             Ok(phase) => self.roll(&nodes, &applied, phase, memory).await,
             Err(_) => Ok(Step::Idle),
         };
-        self.keep_or_leave_turn(&rolled, &nodes, self.template_revision(&applied).as_deref());
+        self.keep_or_leave_turn(&rolled, &nodes, &applied);
         // The status is written after a failure too: without a permission it would otherwise never change again.
         let phase = formed.as_ref().map_or_else(|error| self.phase_unchanged(&error.to_string()), Phase::clone);
         let step = rolled.as_ref().map_or_else(|error| Step::Wait { reason: error.to_string() }, Step::clone);
@@ -292,9 +292,11 @@ impl Pass<'_> {
 
     /// Keeps or releases the turn of the cluster among the clusters that replace pods. It is kept while the rollout is
     /// under way or has stopped, and after the last eviction until every member is ready. A cluster that is paused,
-    /// fails, or cannot evict its first pod must not hold up the others.
-    fn keep_or_leave_turn(&self, rolled: &Result<Step, Error>, nodes: &[Node], revision: Option<&str>) {
+    /// cannot go on for another cause than its template, or cannot evict its first pod must not hold up the others.
+    fn keep_or_leave_turn(&self, rolled: &Result<Step, Error>, nodes: &[Node], applied: &Applied) {
         let (fleet, key, now) = (&self.context.fleet, self.key(), Timestamp::now());
+        let revision = self.template_revision(applied);
+        let revision = revision.as_deref();
         let under_way = revision.is_some_and(|revision| rollout::is_under_way(nodes, revision));
         let is_postponed = self.terms(revision).postponement.is_some();
         // An earlier operator may have evicted the pod of a member that is out since a moment, but not of one that failed
@@ -305,13 +307,18 @@ impl Pass<'_> {
             if is_unknown { may_have_evicted && nodes::is_out_briefly(node, now) } else { !node.is_ready() }
         };
         let out = nodes::members(nodes).into_iter().any(is_out);
+        // A child that cannot be applied hides the step, and a stopped rollout would never take its turn again.
+        let holds_turn = || match rollout::next(nodes, revision, &self.terms(revision), now) {
+            Step::Wait { .. } => out,
+            step => matches!(step, Step::Stopped { .. }),
+        };
         let keeps = match rolled {
             Ok(Step::Replace { .. } | Step::Stopped { .. }) => true,
             Ok(Step::Wait { .. }) => {
                 out || under_way && !is_postponed || revision.is_none() && (may_have_evicted || !is_unknown)
             }
             // While pods have two templates, this is a cluster that may not go on.
-            Ok(Step::Idle) => out && !under_way,
+            Ok(Step::Idle) => out && !under_way || applied.error().is_some() && under_way && holds_turn(),
             // It goes on before those that have not begun.
             Ok(Step::Postponed(Postponement::Fleet { .. })) => under_way,
             Ok(Step::Postponed(_) | Step::Refused { .. }) => false,

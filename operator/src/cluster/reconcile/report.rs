@@ -54,7 +54,6 @@ impl Pass<'_> {
     ) -> Result<(), Error> {
         let now = Timestamp::now();
         let revision = self.template_revision(applied);
-        let seen = self.inputs.stateful_set.as_ref().and_then(|set| set.status.as_ref()?.observed_generation);
         let terms = self.terms(revision.as_deref());
         let rolls = terms.is_formed && self.not_applied_because().is_none();
         let others = || self.context.fleet.held_up_by(&self.key()).map(|others| Postponement::Fleet { others });
@@ -78,7 +77,8 @@ impl Pass<'_> {
             held_rules: access.held_rules.as_ref(),
             workload: applied.workload().cloned(),
             revision: revision.as_deref(),
-            is_unseen: revision.is_none() && seen.is_some(),
+            is_unseen: rolls && matches!(applied, Applied::NoWorkload)
+                || revision.is_none() && self.awaits_controller(),
             size: self.basics.replicas,
             groups: self.basics.groups,
             pods: &self.inputs.pods,
@@ -108,6 +108,14 @@ impl Pass<'_> {
             memory.status_written = Some(Instant::now());
         }
         Ok(())
+    }
+
+    /// Returns whether a StatefulSet without a known revision may have pods to replace: its controller has seen an earlier generation, or it
+    /// was made again for a change that the status calls unfinished.
+    fn awaits_controller(&self) -> bool {
+        let seen = self.inputs.stateful_set.as_ref().and_then(|set| set.status.as_ref()?.observed_generation);
+        let ready = self.inputs.cluster.status.as_ref().and_then(|status| find(&status.conditions, condition::READY));
+        seen.is_some() || ready.is_some_and(|ready| ready.reason == reason::ROLLING)
     }
 
     /// Publishes an Event with the error of the children when it changes.

@@ -10,7 +10,8 @@
 //!                                                                     pod of the new template is not ready
 //!  another pod is not ready ----------------------------------------> Wait; after a minute Replace, if it has an
 //!                                                                     earlier template and the others can serve
-//!                                                                     without it
+//!                                                                     without it. One of an earlier template in which
+//!                                                                     only a sidecar fails counts as ready below
 //!  a pod of the new template lacks a certificate that others have --> Stopped
 //!  the cluster has one or two members, and new nodes are joining ---> Wait; Postponed, if they do not start
 //!  a pod of the new template has not been ready for long enough ----> Wait
@@ -107,7 +108,9 @@ pub fn next(nodes: &[Node], revision: Option<&str>, terms: &Terms, now: Timestam
         if has_failed && (!terms.is_formed || members.len() == 1 || can_spare(&members, first)) {
             return unless_postponed(terms, replace(first, false));
         }
-        return wait(format!("node {} is not ready", first.name));
+        if let Some(node) = unready.iter().find(|node| is_current(node, revision) || !has_failed_sidecar(node, now)) {
+            return wait(format!("node {} is not ready", node.name));
+        }
     }
     let mut current = nodes.iter().filter(|node| is_current(node, revision));
     if let Some(step) = current.find_map(|node| lacks_certificate(node, &outdated)) {
@@ -125,12 +128,20 @@ pub fn next(nodes: &[Node], revision: Option<&str>, terms: &Terms, now: Timestam
         return wait(format!("{} must be ready for {seconds} s before the next pod is evicted", node.name));
     }
     let leader = |node: &Node| node.report.as_ref().is_some_and(|report| report.meta_leader == report.node_id);
-    let Some(node) = outdated.iter().max_by_key(|node| (!leader(node), node.ordinal)) else { return Step::Idle };
+    let next = outdated.iter().max_by_key(|node| (has_failed_sidecar(node, now), !leader(node), node.ordinal));
+    let Some(node) = next else { return Step::Idle };
     if nodes::is_only_voter(nodes, node) {
         return unless_postponed(terms, Step::Postponed(Postponement::OnlyVoter { pod: node.name.clone() }));
     }
     // A newcomer that does not answer leads no group.
-    unless_postponed(terms, replace(node, node.report.is_some()))
+    unless_postponed(terms, replace(node, node.report.is_some() && !has_failed_sidecar(node, now)))
+}
+
+/// Returns whether the broker is ready, and another container has kept its pod unready for long. The Service sends it no clients.
+fn has_failed_sidecar(node: &Node, now: Timestamp) -> bool {
+    node.report.as_ref().is_some_and(|report| report.ready)
+        && node.pod.as_ref().is_some_and(|pod| pod.has_unready_container)
+        && is_unready_long(node, now)
 }
 
 fn unless_postponed(terms: &Terms, step: Step) -> Step {

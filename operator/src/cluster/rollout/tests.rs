@@ -253,6 +253,35 @@ fn a_pod_that_stays_unready_is_replaced_while_the_others_are_a_majority() {
 }
 
 #[test]
+fn pods_whose_sidecars_fail_are_replaced_one_after_the_other_while_their_brokers_are_in_sync() {
+    let with_failing_sidecars = |revisions: [&str; 3], failing: &[usize]| {
+        let mut nodes = nodes(revisions);
+        for ordinal in failing {
+            let report = nodes[*ordinal].report.clone();
+            fail(&mut nodes[*ordinal], 61, None);
+            nodes[*ordinal].report = report;
+            nodes[*ordinal].pod.as_mut().unwrap().has_unready_container = true;
+        }
+        nodes
+    };
+    assert_eq!(replaced(&with_failing_sidecars(["old", "old", "old"], &[0, 1, 2])), Some((1, false)));
+    assert!(waits(&with_failing_sidecars(["old", "new", "old"], &[0, 1, 2])), "the new sidecar fails too");
+    let second = with_failing_sidecars(["old", "new", "old"], &[0, 2]);
+    assert_eq!(replaced(&second), Some((0, false)));
+    let obstacles: [fn(&mut [Node]); 4] = [
+        |nodes| nodes[0].report.as_mut().unwrap().groups_out_of_sync = 1,
+        |nodes| nodes[2].report.as_mut().unwrap().ready = false,
+        |nodes| nodes[1].pod.as_mut().unwrap().ready_since = Some(at(NOW - 9)),
+        |nodes| nodes[2].pod.as_mut().unwrap().has_unready_container = false,
+    ];
+    for (number, obstacle) in obstacles.into_iter().enumerate() {
+        let mut nodes = second.clone();
+        obstacle(&mut nodes);
+        assert!(waits(&nodes), "obstacle {number}");
+    }
+}
+
+#[test]
 fn a_pod_of_the_new_template_must_stay_ready_before_the_next_one_goes() {
     let mut nodes = nodes(["old", "new", "old"]);
     nodes[1].pod.as_mut().unwrap().ready_since = Some(at(NOW - 9));

@@ -81,7 +81,7 @@ pub struct Observed<'a> {
     pub workload: Option<WorkloadStatus>,
     /// The StatefulSet's update revision, once its controller has seen the last change.
     pub revision: Option<&'a str>,
-    /// Whether the controller has seen an earlier StatefulSet but not the last change: pods may have to be replaced.
+    /// Whether the StatefulSet is made again, or its controller has not seen the last change: pods may have to be replaced.
     pub is_unseen: bool,
     /// Number of nodes that the cluster is to have.
     pub size: u32,
