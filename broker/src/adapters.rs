@@ -56,6 +56,10 @@ impl connection::Guard for AccessGuard {
         self.0.refresh(principal, client_id)
     }
 
+    async fn reload(&self, principal: &Principal, client_id: &str, peer: IpAddr) -> bool {
+        self.0.reload(principal, client_id, peer).await
+    }
+
     fn ban_of(&self, username: &str, client_id: &str, peer: IpAddr) -> Option<String> {
         self.0.ban_of(username, client_id, peer)
     }

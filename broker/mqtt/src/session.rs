@@ -183,6 +183,14 @@ pub struct Ended {
     pub expiry: Option<Duration>,
 }
 
+impl Ended {
+    /// Returns the end of a connection whose CONNECT is refused after its session was opened. It leaves no will, and no session unless that
+    /// was `present` before (docs/adr/0095-refused-connects.md).
+    pub fn refused(present: bool) -> Self {
+        Self { drop_will: true, expiry: (!present).then_some(Duration::ZERO) }
+    }
+}
+
 /// The node as connections use it.
 pub trait Sessions: Send + Sync + 'static {
     /// An opened session.
@@ -193,6 +201,10 @@ pub trait Sessions: Send + Sync + 'static {
 
     /// Returns the scheduler in which connections take turns with the node's other tasks of clients.
     fn scheduler(&self) -> &Scheduler;
+
+    /// Resolves to the highest revision of the access document that another node enforces after the call. Nodes that do not answer within
+    /// a second do not count.
+    fn highest_access_revision(&self) -> impl Future<Output = u64> + Send;
 
     /// Opens or resumes a session. Taking a session over closes its former connection, on whichever node it is.
     ///

@@ -207,7 +207,9 @@ fn leases(samples: &mut Samples) {
     samples.add("Grant.usage", &Grant { usage: usage(), ..grant(1035, Verdict::Refused) });
     let usage = Usage { has_pressure: true, ..Usage::default() };
     samples.add("Grant.pressure", &Grant { usage, ..grant(1035, Verdict::Refused) });
-    samples.add("Report", &Report { can_lead: true, reaches: vec![NODE], level: 3, cluster_level: 2 });
+    let report = Report { can_lead: true, reaches: vec![NODE], level: 3, cluster_level: 2, access_revision: 0 };
+    samples.add("Report", &report);
+    samples.add("Report.access", &Report { access_revision: 7, ..report });
 }
 
 fn publication() -> Publication {

@@ -13,6 +13,7 @@
 //! (`covey-mqtt`, whose traits it implements), replication (`covey-raft`) or the replicated state machines
 //! (`covey-core`). Start reading at [`start`](fn@start) and [`NodeSessions`].
 
+mod access_revisions;
 mod channel;
 mod clock;
 mod durables;

@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
 
+use crate::access_revisions::AccessRevisions;
 use crate::lease::{Lease, Request};
 use crate::membership::{FormatLevel, Roster, has_replica, preferring, voters_of};
 use crate::network::Network;
@@ -53,6 +54,8 @@ pub struct Node {
     pub(crate) replicas: Vec<Arc<ShardReplica>>,
     /// Which entries all members can apply.
     pub(crate) format_level: FormatLevel,
+    /// Which access document this node enforces.
+    pub(crate) access_revisions: Arc<AccessRevisions>,
     /// This node's epoch and lease.
     pub(crate) lease: Arc<Lease>,
     /// Space and memory on all replicas.

@@ -20,11 +20,12 @@ use covey_supervise::Supervisor;
 use covey_types::{GroupId, NodeId, ShardId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::error;
 
+use crate::access_revisions::AccessRevisions;
 use crate::holder_context::NodeHolderContext;
 use crate::leader_context::NodeLeaderContext;
 use crate::lease::{Grantor, Holder, Lease, Request};
@@ -61,6 +62,8 @@ pub struct StartOptions {
     pub observer: Arc<dyn Observer>,
     /// Decides on wills when they are due.
     pub judge: WillJudge,
+    /// Revision of the access document that the broker enforces; 0 means none.
+    pub access_revision: watch::Receiver<u64>,
     /// Thresholds of checkpoints, of the log, and of the balance of leaders.
     pub tuning: Tuning,
     /// Called if a group cannot continue.
@@ -117,7 +120,7 @@ pub type Started = (Arc<Node>, Arc<Membership>);
 /// Returns [`StartError`] if the state store cannot be opened or a group cannot be started.
 pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartError>> {
     Box::pin(async move {
-        let StartOptions { config, identity, log, dir, pool, observer, judge, tuning, fatal, supervisor, shutdown } =
+        let StartOptions { config, identity, log, pool, observer, judge, tuning, fatal, supervisor, shutdown, .. } =
             options;
         let (states, leaders, inputs) = applied_states(&config);
         let format_level = FormatLevel::default();
@@ -125,7 +128,7 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
         let (id, balance_after) = (identity.node(), tuning.balance_after);
         let raft = RaftGroups::start(covey_raft::Options {
             node: id,
-            dir,
+            dir: options.dir,
             machines: machines(&states, log.clone(), &format_level),
             log,
             timing: config.raft.clone(),
@@ -144,8 +147,10 @@ pub fn start(options: StartOptions) -> BoxFuture<'static, Result<Started, StartE
             RetainedMessages::new(id, raft.clone(), states.retained.clone(), format_level.clone(), rates);
         let network = Network::new(id, raft.clone(), states.meta.clone(), channels, leaders, grantor, observer.clone());
         let replica = states.retained.clone();
-        let node =
-            Parts { config, id, raft, states, format_level, retained, network, observer, tasks }.build(pool.clone());
+        let access_revisions = AccessRevisions::new(options.access_revision);
+        let parts =
+            Parts { config, id, raft, states, format_level, access_revisions, retained, network, observer, tasks };
+        let node = parts.build(pool.clone());
         spawn_tasks(&node, Inputs { leaders: inputs, writes, requests, judge, fatal: fatal.clone() }, identity.clone());
         node.tasks.spawn_lasting("retention", Retention::new(&node, replica).run());
         let membership = Membership::new(node.clone(), identity, pool);
@@ -194,6 +199,7 @@ struct Parts {
     raft: RaftGroups,
     states: States,
     format_level: FormatLevel,
+    access_revisions: Arc<AccessRevisions>,
     retained: Arc<RetainedMessages>,
     network: Arc<Network>,
     observer: Arc<dyn Observer>,
@@ -240,13 +246,15 @@ impl Parts {
         let incoming = Incoming::new(filters.clone(), deliver, move || counter.dropped_slow());
         let router = self.router(registry.clone());
         let (lease, handoff) = (router.lease.clone(), self.handoff(&router, incoming.clone(), filters.clone(), pool));
-        let Self { config, id, raft, states, format_level, retained, network, observer, tasks } = self;
+        let Self { config, id, raft, states, format_level, access_revisions, retained, network, observer, tasks } =
+            self;
         let usage = ClusterUsage::new(raft.clone(), states.meta.clone(), states.shards.clone(), states.pressure);
         let sessions = NodeSessions::new(SessionContext {
             node: id,
             config: config.clone(),
             lease: lease.clone(),
             format_level: format_level.clone(),
+            access_revisions: access_revisions.clone(),
             router: router.clone(),
             retained: retained.clone(),
             registry,
@@ -271,6 +279,7 @@ impl Parts {
             meta,
             replicas,
             format_level,
+            access_revisions,
             lease,
             usage,
             router,
@@ -329,6 +338,7 @@ fn spawn_tasks(node: &Node, inputs: Inputs, identity: Arc<Identity>) {
     node.tasks.spawn_lasting("retained read indexes", node.retained.clone().run_rounds());
     let sweep = node.tasks.shutdown().clone().run_until_cancelled_owned(node.filters.clone().sweep());
     node.tasks.spawn_lasting("filter sweeper", async move { _ = sweep.await });
+    node.tasks.spawn_lasting("access revisions", node.access_revisions.clone().run(node.network.clone()));
     let (router, replicas) = (node.router.clone(), node.replicas.clone());
     node.tasks.spawn_lasting("broadcasts", async move { router.broadcasts.count_subscribers(&replicas).await });
 }

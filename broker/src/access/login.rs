@@ -9,6 +9,7 @@ use std::sync::Arc;
 use covey_contract::access::{CertificateName, MAX_PASSWORD_BYTES};
 use covey_contract::config::Credentials;
 use covey_mqtt::connection::{AuthRequest, AuthStep};
+use futures::future::try_join_all;
 
 use super::proof::Proof;
 use super::refusals::log_refusal;
@@ -76,6 +77,14 @@ impl Access {
             self.inner.passwords.note_failure(&client);
         }
         Ok(AuthStep::Done(self.conclude(identified, client_id)?, data))
+    }
+
+    /// Reads the rules of a client that has logged in again, if its source caches them. Returns `false` if the source does not answer.
+    pub async fn reload(&self, principal: &Principal, client_id: &str, peer: IpAddr) -> bool {
+        let username = principal.name();
+        let client = Client { username, password: &[], client_id, peer, certificate: &[], is_counted: false };
+        let reloads = self.sources().into_iter().map(|source| source.reload(client));
+        principal.is_in_document() || try_join_all(reloads).await.is_ok()
     }
 
     /// Checks the client id and counts the result of a login.

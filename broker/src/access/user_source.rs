@@ -88,6 +88,14 @@ pub(super) trait UserSource: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(None)))
     }
 
+    /// Brings the grant of a client that has logged in up to date, if the source has it in a cache.
+    ///
+    /// # Errors
+    /// Returns why the user cannot be looked up.
+    fn reload<'a>(&'a self, _client: Client<'a>) -> BoxFuture<'a, Result<(), Refused>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Takes as long as a login with a name that the source does not have, and does not look up the client's. Called for wrong
     /// passwords of users of the document, so that the time does not tell who they are.
     fn pretend<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, ()>;

@@ -227,6 +227,7 @@ async fn open_node(options: NodeOptions) -> Result<NodeParts, Error> {
         dir: config.paths.data.clone(),
         pool,
         judge: will_judge(access.clone(), metrics.clone()),
+        access_revision: access.revision(),
         observer: Arc::new(MetricsObserver(metrics)),
         tuning: Tuning::default(),
         fatal: Arc::new(|group, reason| end_process(&format!("group {group} cannot go on: {reason}"))),

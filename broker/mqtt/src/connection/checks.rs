@@ -6,6 +6,7 @@
 use tokio::time::Instant;
 
 use super::close::Ending;
+use super::filters::Filters;
 use super::guard::Guard;
 use super::open::Connection;
 use super::rules::Revocation;
@@ -24,6 +25,11 @@ pub(super) struct Checks {
 }
 
 impl Checks {
+    /// Returns the checks of a new connection.
+    pub(super) fn new(filters: &Filters, has_denied_filter: bool) -> Self {
+        Self { revocation: has_denied_filter.then(|| Box::new(Revocation::of(filters))), ..Self::default() }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.request.is_none() && self.removal.is_none() && self.revocation.is_none()
     }

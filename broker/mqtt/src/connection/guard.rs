@@ -51,6 +51,10 @@ pub trait Guard: Send + Sync + 'static {
     /// client id. It is the same one if its rights have not changed: connections then check nothing again.
     fn refresh(&self, principal: &Arc<Self::Principal>, client_id: &str) -> Option<Arc<Self::Principal>>;
 
+    /// Reads the rules of the user again if they may be from a cache, for the next [`Guard::refresh`]. Returns `false` if their source does
+    /// not answer.
+    fn reload(&self, principal: &Self::Principal, client_id: &str, peer: IpAddr) -> impl Future<Output = bool> + Send;
+
     /// Returns the ban of a client, as text for the log; `None` if it may connect.
     fn ban_of(&self, username: &str, client_id: &str, peer: IpAddr) -> Option<String>;
 

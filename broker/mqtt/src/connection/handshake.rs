@@ -3,7 +3,6 @@
 //! [`accept`] is called once per socket, by the connection task. Invariant: CONNECT is handled only when it is
 //! complete, and packets after it, except AUTH, only when a successful CONNACK was queued ([MQTT-3.1.4-6]).
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +25,7 @@ use super::open::{Accepts, Connection, Parts};
 use super::owned::Owned;
 use super::quota::{Full, Seat};
 use super::refusals::for_log;
+use super::resume::Resumed;
 use super::wire::{Input, Output, Progress, progress};
 use super::{Context, Drain, Limits};
 use crate::session::{ConnectRequest, Message, Sessions};
@@ -201,7 +201,7 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     let (client_id, assigned) = client_id(connect)?;
     tracing::Span::current().record("client_id", tracing::field::display(for_log(&client_id)));
     // Subscribed before the rules are read, so that no change of them is missed.
-    let revision = context.guard.revision();
+    let mut revision = context.guard.revision();
     let login = unless_evicted(handshake.authenticate(connect, &client_id, context), arrival);
     let (principal, last_data) = unless_drained(login, version, &context.drain).await?;
     let (slot, admitted_under) = (take_slot()?, *revision.borrow());
@@ -211,31 +211,26 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     let (mut connack, keep_alive) = connack(connect, assigned.then_some(&client_id), expiry, limits);
     connack.properties.authentication_data = last_data;
     check_size(&connack, handshake.output, version)?;
-    let request = ConnectRequest {
-        client_id: client_id.clone(),
-        assigned,
-        principal: principal.name().into(),
-        version,
-        clean_start: connect.clean_start,
-        expiry,
-        receive_maximum: accepts.receive_maximum,
-        will_delay: will_delay(connect),
-        will: connect.will.take().map(will_message),
-        access_revision: principal.is_in_document().then_some(admitted_under),
-    };
-    let connected = context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
+    let request = request(connect, &*principal, admitted_under, &client_id, expiry);
+    let mut connected =
+        context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
     let (present, peer) = (connected.session_present && !connect.clean_start, arrival.address);
-    count_connection(context, principal.name(), (!assigned).then_some(&client_id), peer, connected.filters.len());
+    let (session, filters) = (Owned::new(connected.session), connected.filters);
+    context.meters.count_resumed(principal.name(), peer, filters.len());
+    let resumed = Resumed { context, user: &*principal, client_id: &client_id, peer, filters: &filters, expiry };
+    let checked = resumed.check(session, &mut connected.events, &mut revision).await;
+    let (session, has_denied_filter) = checked.map_err(|detail| refused(ReasonCode::ServerUnavailable, detail))?;
+    count_flapping(context, principal.name(), (!assigned).then_some(&client_id));
     connack.session_present = present;
     connack.properties.user_properties.extend(missed_messages(connected.missed));
     connack.properties.response_information = response_information(connect, principal.name(), &client_id, limits);
-    let (session, events, filters) = (Owned::new(connected.session), connected.events, connected.filters);
     let parts = Parts {
         session,
-        events,
+        events: connected.events,
         backlog: connected.backlog,
         is_resumed: present,
         filters,
+        has_denied_filter,
         slot,
         seat,
         will,
@@ -252,6 +247,28 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     Ok(Admitted { parts, connack })
 }
 
+/// Returns the request for the session of a client that was admitted under this revision. Takes the will out of the CONNECT.
+fn request(
+    connect: &mut Connect,
+    user: &impl Principal,
+    revision: u64,
+    client_id: &MqttStr,
+    expiry: Duration,
+) -> ConnectRequest {
+    ConnectRequest {
+        client_id: client_id.clone(),
+        assigned: connect.client_id.is_empty(),
+        principal: user.name().into(),
+        version: connect.protocol_version,
+        clean_start: connect.clean_start,
+        expiry,
+        receive_maximum: Accepts::of(connect).receive_maximum,
+        will_delay: will_delay(connect),
+        will: connect.will.take().map(will_message),
+        access_revision: user.is_in_document().then_some(revision),
+    }
+}
+
 /// Checks that the client accepts a CONNACK of this size ([MQTT-3.1.2-24]). The check precedes the opening of the session, because a
 /// refused client must take over no session and leave no will.
 fn check_size(connack: &ConnAck, output: &Output, version: ProtocolVersion) -> Result<(), Refusal> {
@@ -261,13 +278,12 @@ fn check_size(connack: &ConnAck, output: &Output, version: ProtocolVersion) -> R
     Err(Refusal::answered(ReasonCode::PacketTooLarge, version, CONNACK_TOO_LARGE))
 }
 
-/// Counts a client whose session is open: towards flapping if it has `chosen` its id, and with the filters of a resumed session in the rates.
-fn count_connection<N, G>(context: &Context<N, G>, user: &str, chosen: Option<&MqttStr>, peer: IpAddr, filters: usize) {
+/// Counts an admitted client towards flapping if it has `chosen` its id.
+fn count_flapping<N, G>(context: &Context<N, G>, user: &str, chosen: Option<&MqttStr>) {
     // Any client can connect under the id of an anonymous client, and could have it banned.
     if let Some((flapping, client_id)) = context.flapping.as_ref().zip(chosen).filter(|_| !user.is_empty()) {
         flapping.count(user, client_id);
     }
-    context.meters.count_resumed(user, peer, filters);
 }
 
 /// Returns the user with the present rights, if the rules have changed during its login. Its will is stored with the present

@@ -48,6 +48,7 @@ mod quota;
 mod refusals;
 mod replies;
 mod rest;
+mod resume;
 mod rules;
 mod shared_rate;
 mod slots;

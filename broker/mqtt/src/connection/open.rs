@@ -65,6 +65,7 @@ pub(super) struct Parts<N: Sessions, G: Guard> {
     pub(super) is_resumed: bool,
     /// Filters of a resumed session.
     pub(super) filters: Vec<MqttStr>,
+    pub(super) has_denied_filter: bool,
     pub(super) slot: Slot,
     pub(super) seat: Option<Seat>,
     pub(super) will: Option<Box<WillHead>>,
@@ -209,8 +210,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             replies: Replies::default(),
             packet_ids: PacketIds::default(),
             deliveries: Deliveries::new(parts.accepts.receive_maximum, parts.is_resumed),
+            checks: Checks::new(&filters, parts.has_denied_filter),
             filters,
-            checks: Checks::default(),
             input,
             memory: Memory::new(parts.backlog),
             events: parts.events,
@@ -283,7 +284,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         footprint: &Footprint,
     ) -> Result<Infallible, Ending> {
         let context = Arc::clone(&self.context);
-        self.revoke_subscriptions();
         let mut leave = pin!(context.drain.turn());
         let mut rules = pin!(changed(self.revision.clone()));
         let mut timer = pin!(sleep_until(Instant::now() + NO_DEADLINE));

@@ -16,6 +16,7 @@ use super::open::{Connection, TURN};
 use super::replies::Reply;
 use super::wire::Unsent;
 use crate::budget::ALLOWANCE;
+use crate::events;
 use crate::session::{Close, Delivery, Event, Session, Sessions, age};
 
 /// Most events of the session that are handled in one turn.
@@ -180,14 +181,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     /// Drops the deliveries that wait at the end of the connection, and names them to the session.
     pub(super) fn report_unsent(&mut self) {
-        let (waiting, count) = (self.deliveries.take_waiting(), self.events.waiting());
-        let queued = (0..count).filter_map(|_| match self.events.try_recv()? {
-            Event::Deliver(delivery) => Some(delivery),
-            _ => None,
-        });
-        // One at QoS 0 may have been overtaken by others.
-        let ordered = waiting.chain(queued).filter(|delivery| delivery.message.qos > QoS::AtMostOnce);
-        self.session.report_unsent(&ordered.filter_map(|delivery| delivery.packet_id).collect::<Vec<_>>());
+        self.session.report_unsent(&unsent(self.deliveries.take_waiting(), &mut self.events));
     }
 
     /// Counts the bytes that the stream has taken since the last call.
@@ -336,4 +330,15 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             }
         }
     }
+}
+
+/// Drops deliveries that wait, and those among the events. Returns their packet ids for [`Session::report_unsent`].
+pub(super) fn unsent(waiting: impl Iterator<Item = Box<Delivery>>, events: &mut events::Receiver) -> Vec<PacketId> {
+    let queued = (0..events.waiting()).filter_map(|_| match events.try_recv()? {
+        Event::Deliver(delivery) => Some(delivery),
+        _ => None,
+    });
+    // One at QoS 0 may have been overtaken by others.
+    let ordered = waiting.chain(queued).filter(|delivery| delivery.message.qos > QoS::AtMostOnce);
+    ordered.filter_map(|delivery| delivery.packet_id).collect()
 }

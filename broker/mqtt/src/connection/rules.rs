@@ -8,8 +8,10 @@ use futures::FutureExt;
 use tokio::time::Instant;
 use tracing::info;
 
+use super::Limits;
 use super::auth::Login;
 use super::close::{Closed, Ending};
+use super::filters::Filters;
 use super::guard::{Guard, Principal};
 use super::open::{Connection, TURN};
 use super::pace::Pace;
@@ -24,6 +26,18 @@ pub(super) struct Revocation {
     revoked: Vec<MqttStr>,
     /// True if a message of a shared subscription was withheld meanwhile. It stays with this member until the check removes that subscription.
     pub(super) has_withheld_share: bool,
+}
+
+impl Revocation {
+    pub(super) fn of(filters: &Filters) -> Self {
+        Self { unchecked: filters.to_vec(), revoked: Vec::new(), has_withheld_share: false }
+    }
+}
+
+/// Returns whether the user may keep a subscription, as a whole or in part.
+pub(super) fn is_allowed(user: &impl Principal, client_id: &str, filter: &MqttStr, qos: QoS, limits: &Limits) -> bool {
+    user.may_subscribe(client_id, filter, qos).is_ok()
+        || (limits.grants_in_part && user.may_subscribe_in_part(client_id, filter, qos))
 }
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
@@ -86,9 +100,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     /// Removes the subscriptions that the rules do not allow. That can take further turns, in which deliveries are checked.
-    pub(super) fn revoke_subscriptions(&mut self) {
-        let revocation =
-            Revocation { unchecked: self.filters.to_vec(), revoked: Vec::new(), has_withheld_share: false };
+    fn revoke_subscriptions(&mut self) {
+        let revocation = Revocation::of(&self.filters);
         self.checks.revocation = None;
         if self.checks.request.is_some() {
             self.checks.revocation = Some(Box::new(revocation));
@@ -99,11 +112,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     /// Checks the remaining subscriptions and removes the revoked ones. Keeps the check for the next turn if the time is over before.
     pub(super) fn check_subscriptions(&mut self, mut revocation: Revocation, until: Instant) {
-        let (principal, client_id) = (&self.principal, &self.client_id);
         while let Some((filter, qos)) = revocation.unchecked.pop() {
-            let is_allowed = principal.may_subscribe(client_id, &filter, qos).is_ok()
-                || (self.context.limits.grants_in_part && principal.may_subscribe_in_part(client_id, &filter, qos));
-            if !is_allowed {
+            if !is_allowed(&*self.principal, &self.client_id, &filter, qos, &self.context.limits) {
                 revocation.revoked.push(filter);
             }
             if Instant::now() >= until {

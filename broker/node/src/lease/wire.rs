@@ -70,4 +70,12 @@ pub(crate) struct Report {
     pub level: u32,
     /// Format level that it knows all members to have.
     pub cluster_level: u32,
+    /// Revision of the access document that it enforces; 0 if it has none, or its version does not tell.
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "trailing")]
+    pub access_revision: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde prescribes the signature")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }

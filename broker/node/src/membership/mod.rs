@@ -128,6 +128,7 @@ impl Membership {
             reaches: members.into_values().collect(),
             level: FormatLevel::OWN,
             cluster_level: self.node.format_level.get(),
+            access_revision: self.node.access_revisions.own(),
         }
     }
 

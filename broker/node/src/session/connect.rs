@@ -55,6 +55,10 @@ impl Sessions for NodeSessions {
         self.0.tasks.scheduler()
     }
 
+    fn highest_access_revision(&self) -> impl Future<Output = u64> + Send {
+        self.0.access_revisions.highest_of_others()
+    }
+
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<NodeSession>, ReasonCode> {
         let context = &self.0;
         let Some(epoch) = context.lease.valid_epoch() else { return Err(ReasonCode::ServerUnavailable) };
@@ -99,8 +103,7 @@ impl Sessions for NodeSessions {
         // The messages and the will of the former connection may have been stored as hints before the claim was answered.
         if timeout_at(until.max(Instant::now() + BARRIER_TIMEOUT), context.handoff.barrier(epoch)).await.is_err() {
             debug!(client_id = client_id(), "refused: this node has not caught up with meta in time");
-            // Like `End::of_refused`, it leaves no will and no new session.
-            connected.session.end(Ended { drop_will: true, expiry: (!claimed.present).then_some(Duration::ZERO) });
+            connected.session.end(Ended::refused(claimed.present));
             return Err(ReasonCode::ServerUnavailable);
         }
         context.open_shares(&connected.session.local);

@@ -13,6 +13,7 @@ use super::registry::Registry;
 use super::unanswered::Unanswered;
 use super::will_wait::WillWait;
 use crate::Observer;
+use crate::access_revisions::AccessRevisions;
 use crate::lease::{EpochOver, Lease};
 use crate::membership::FormatLevel;
 use crate::publish::{RetainedMessages, Router};
@@ -31,6 +32,8 @@ pub(crate) struct SessionContext {
     pub(crate) lease: Arc<Lease>,
     /// Which operations all members can apply.
     pub(crate) format_level: FormatLevel,
+    /// Tells whether another node has newer access rules.
+    pub(crate) access_revisions: Arc<AccessRevisions>,
     /// Sends publishes to their receivers.
     pub(crate) router: Arc<Router>,
     /// Stores retained messages, and reads them for new subscriptions.

@@ -265,6 +265,7 @@ impl TestCluster {
             pool,
             observer: self.counts.clone(),
             judge: Arc::new(|_, _| true),
+            access_revision: tokio::sync::watch::channel(0).1,
             tuning: Tuning::default(),
             fatal: Arc::new(|group, reason| panic!("{group}: {reason}")),
             supervisor: Supervisor::new(|reason| panic!("{reason}")),

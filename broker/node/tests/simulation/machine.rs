@@ -372,6 +372,7 @@ impl Machine {
             pool,
             observer: Arc::new(Unobserved),
             judge: Arc::new(|_, _| true),
+            access_revision: tokio::sync::watch::channel(0).1,
             // A replica that was away for some seconds needs a snapshot.
             tuning: Tuning {
                 checkpoint_bytes: 16 << 10,

@@ -79,11 +79,16 @@ impl Cache {
         Some((entry.hash.clone(), entry.grant.clone()))
     }
 
+    /// Returns whether a connection holds the grant of a client.
+    pub(super) fn is_used(&self, key: &Key) -> bool {
+        self.entries.get(key).is_some_and(Entry::is_used)
+    }
+
     /// Keeps what was read of a client until it is `ttl` old. Returns the grant, and whether that of connected clients has
     /// changed. There is no grant if there is no room; one that a connected client has is then taken back, since its rules are
     /// no longer those in the database.
     pub(super) fn put(&mut self, key: &Key, hash: Hash, rules: Rules, ttl: Duration) -> (Option<Arc<Grant>>, bool) {
-        let is_connected = self.entries.get(key).is_some_and(Entry::is_used);
+        let is_connected = self.is_used(key);
         let known = self.entries.get(key).map(|entry| (entry.bytes, entry.grant.clone()));
         let former = known.as_ref().map_or(0, |(bytes, _)| *bytes);
         let bytes = ENTRY_BYTES + key.username.len() + key.client_id.len() + hash.bytes() + rules.bytes();

@@ -241,7 +241,7 @@ impl Sql {
         let (mut is_changed, mut announced) = (false, Instant::now());
         for clients in due.chunks(RENEWALS as usize).take_while(|_| !self.remote.is_down()) {
             let changes = join_all(clients.iter().map(|client| self.renew(client))).await;
-            is_changed |= changes.contains(&true);
+            is_changed |= changes.contains(&Ok(true));
             if is_changed && announced.elapsed() >= ANNOUNCE {
                 self.context.announce();
                 (is_changed, announced) = (false, Instant::now());
@@ -253,18 +253,13 @@ impl Sql {
     }
 
     /// Reads a client again. Returns whether its rules have changed, or were taken back because the user is gone.
-    async fn renew(&self, client: &Key) -> bool {
-        match self.read(client).await {
-            Ok(Some((hash, (_, rules)))) => self.cache.lock().put(client, hash, rules, self.settings.cache_ttl).1,
-            Ok(None) => {
-                self.cache.lock().revoke(client);
-                true
-            }
-            Err(_) => {
-                self.cache.lock().postpone(client);
-                false
-            }
-        }
+    async fn renew(&self, client: &Key) -> Result<bool, Refused> {
+        let read = self.read(client).await.inspect_err(|_| self.cache.lock().postpone(client))?;
+        let Some((hash, (_, rules))) = read else {
+            self.cache.lock().revoke(client);
+            return Ok(true);
+        };
+        Ok(self.cache.lock().put(client, hash, rules, self.settings.cache_ttl).1)
     }
 
     /// Reads everything about a client. `None` if its user is gone or no longer has a password.
@@ -306,6 +301,20 @@ impl UserSource for Sql {
             let _turn = self.remote.turn().await?;
             Ok(self.read(&Key::of(&client)).await?.map(|(_, (user, _))| user.into()))
         })
+    }
+
+    fn reload<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, Result<(), Refused>> {
+        Box::pin(urgent(async move {
+            let key = Key::of(&client);
+            // Otherwise another source has admitted the client.
+            if self.cache.lock().is_used(&key) {
+                let _turn = self.remote.turn().await?;
+                if self.renew(&key).await? {
+                    self.context.announce();
+                }
+            }
+            Ok(())
+        }))
     }
 
     fn pretend<'a>(&'a self, client: Client<'a>) -> BoxFuture<'a, ()> {

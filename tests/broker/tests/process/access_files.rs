@@ -1,4 +1,4 @@
-//! The files of the access document are replaced one after the other while clients are connected.
+//! The files of the access document are replaced one after the other, or for one broker after the other.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,6 +14,7 @@ use covey_tests::client::{Client, Options};
 use covey_tests::local::{Local, free_port};
 use covey_tests::wait::until;
 
+use super::by_hand::{Broker, kill_and_keep_down};
 use super::{folder, manifest, series};
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -56,8 +57,8 @@ fn changed(document: &Document) -> Document {
     Document { format: document.format, revision: document.revision + 1, users }
 }
 
-async fn is_enforced(local: &Local, document: &Document) -> Result<()> {
-    let look = async || (series::<u64>(local, 0, REVISION).await == [document.revision]).then_some(());
+async fn is_enforced(local: &Local, ordinal: usize, document: &Document) -> Result<()> {
+    let look = async || (series::<u64>(local, ordinal, REVISION).await == [document.revision]).then_some(());
     until("the complete set is enforced", LIMIT, look).await
 }
 
@@ -90,7 +91,7 @@ async fn half_updated_access_files_evict_no_client_and_the_complete_set_takes_ef
     assert_eq!(old.users.iter().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["dispatcher", "worker"]);
     old.revision += 1;
     write(&mount, &old, &[FIRST, SECOND, INDEX_KEY])?;
-    is_enforced(&local, &old).await?;
+    is_enforced(&local, 0, &old).await?;
 
     let options = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
     let (mut dispatcher, _) = Client::admitted(&address, &options).await?;
@@ -114,11 +115,53 @@ async fn half_updated_access_files_evict_no_client_and_the_complete_set_takes_ef
     assert_eq!(series::<u64>(&local, 0, REVISION).await, [old.revision]);
 
     write(&mount, &new, &[FIRST])?;
-    is_enforced(&local, &new).await?;
+    is_enforced(&local, 0, &new).await?;
     assert_eq!(ousted.closed(LIMIT).await?, Some(ReasonCode::NotAuthorized));
     let is_allowed = async || dispatcher.publish("extra/1", "x").await.ok().filter(|reason| !reason.is_error());
     until("the new rule holds for the connected dispatcher", LIMIT, is_allowed).await?;
     deliver(&mut dispatcher, &mut [&mut kept], "the set is complete").await?;
     drop((paused, dispatcher, kept));
+    local.stop().await
+}
+
+#[tokio::test]
+async fn a_broker_with_an_older_document_takes_no_subscription_and_no_message_from_a_session() -> Result<()> {
+    let folder = folder().await?;
+    let local = Local::start(&manifest(&folder, 3)?, &folder.path().join("data"), free_port()?).await?;
+    let (file, all) = (local.config(2), [FIRST, SECOND, INDEX_KEY]);
+    let mut config = Config::load(&file)?;
+    let mount = std::mem::replace(&mut config.paths.access, folder.path().join("mount-of-2"));
+    fs::create_dir(&config.paths.access)?;
+    let paused = kill_and_keep_down(&local, &[2]).await?;
+    let mut behind = Broker::start(&config, &file.with_file_name("behind.yaml"), 2)?;
+    behind.becomes_ready(&local, 2).await?;
+    let new = changed(&read(&mount)?);
+    write(&mount, &new, &all)?;
+    is_enforced(&local, 0, &new).await?;
+
+    let worker = Options::new("deploy.kept.1", "worker", &local.password("worker")?);
+    let (mut client, _) = Client::admitted(&local.address(0), &worker).await?;
+    assert_eq!(client.subscribe("extra/#").await?, ReasonCode::GrantedQos1);
+    client.leave().await?;
+    let dispatcher = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
+    let (mut dispatcher, _) = Client::admitted(&local.address(0), &dispatcher).await?;
+    assert_eq!(dispatcher.publish("extra/1", "queued").await?, ReasonCode::Success);
+    let is_refused = async || {
+        let (_, answer) = Client::open(&local.address(2), &worker).await.ok()?;
+        assert_eq!(answer.reason, ReasonCode::ServerUnavailable);
+        behind.said().contains("another node has newer rules").then_some(())
+    };
+    until("the broker says why it refuses the worker", LIMIT, is_refused).await?;
+
+    write(&config.paths.access, &new, &all)?;
+    let (mut client, present) = Client::admitted(&local.address(2), &worker).await?;
+    assert!(present);
+    assert_eq!(dispatcher.publish("extra/1", "later").await?, ReasonCode::Success);
+    for job in ["queued", "later"] {
+        assert_eq!(client.message(LIMIT).await?, Some(("extra/1".into(), job.into())));
+    }
+    drop((client, dispatcher));
+    behind.stop().await?;
+    drop(paused);
     local.stop().await
 }

@@ -58,6 +58,8 @@ pub(super) struct State {
     pub(super) missed: u64,
     /// Filters of a resumed session.
     pub(super) filters: Vec<MqttStr>,
+    /// Highest revision of the rules on other nodes.
+    pub(super) access_revision: u64,
     /// Outcome of publishes.
     pub(super) published: Published,
     /// Whether packet ids of PUBREC and PUBREL are in use.
@@ -95,6 +97,7 @@ impl Default for Fake {
             present: false,
             missed: 0,
             filters: Vec::new(),
+            access_revision: 0,
             published: Published::Accepted,
             known: true,
             events: Vec::new(),
@@ -191,6 +194,10 @@ impl Sessions for Node {
 
     fn scheduler(&self) -> &Scheduler {
         &self.0.scheduler
+    }
+
+    async fn highest_access_revision(&self) -> u64 {
+        self.0.set(|state| state.access_revision)
     }
 
     async fn connect(&self, request: ConnectRequest) -> Result<Connected<FakeSession>, ReasonCode> {
@@ -455,6 +462,12 @@ impl Guard for Rules {
     fn refresh(&self, principal: &Arc<User>, _client_id: &str) -> Option<Arc<User>> {
         let is_known = principal.name.is_empty() || self.users.lock().contains_key(&principal.name);
         is_known.then(|| self.user(&principal.name))
+    }
+
+    /// The database of `of-sql` has no deny for `cached`, and does not answer for the client id `outage`.
+    async fn reload(&self, principal: &User, client_id: &str, _peer: IpAddr) -> bool {
+        self.denied.lock().retain(|topic| principal.is_in_document() || topic != "cached");
+        client_id != "outage"
     }
 
     fn ban_of(&self, username: &str, client_id: &str, peer: IpAddr) -> Option<String> {

@@ -22,6 +22,7 @@ mod overdraft;
 mod pace;
 mod packet_ids;
 mod publish;
+mod resume;
 mod stall;
 mod subscribe;
 mod transports;

@@ -296,7 +296,7 @@ async fn a_withheld_job_does_not_stay_with_its_member_if_the_rules_change_again_
         bench.rules.deny("t");
         bench.fake.set(|state| {
             state.present = true;
-            state.filters = (2000..32_000).map(|number| text(&format!("x{number}"))).collect();
+            state.filters = (1999..32_000).map(|number| text(&format!("x{number}"))).collect();
         });
         let mut client = bench.connect_with(Connect { clean_start: false, ..connect(V5) }).await;
         let job = Delivery { is_shared, ..*delivery(QoS::AtLeastOnce, Some(49_152), 0) };

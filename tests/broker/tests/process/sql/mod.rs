@@ -223,3 +223,26 @@ async fn a_password_that_cannot_be_read_admits_no_client_and_a_query_that_fails_
     wait::until("the address is limited", WITHIN, is_limited).await?;
     local.stop().await
 }
+
+#[tokio::test]
+async fn a_session_loses_no_subscription_to_outdated_rules_in_the_cache() -> Result<()> {
+    let (folder, port) = (folder().await?, free_port()?);
+    let server = Server::create(Kind::PostgreSql, folder.path(), port).await?;
+    server.run(EMQX_5).await?;
+    let file = manifest(&folder, port, "10m", POSTGRESQL)?;
+    std::fs::write(&file, std::fs::read_to_string(&file)?.replace("replicas: 1", "replicas: 3"))?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    let options = Options { clean_start: false, ..ann("c1") };
+    Client::admitted(&local.address(0), &options).await?.0.leave().await?;
+    server
+        .run("insert into mqtt_acl (username, permission, action, topic) values ('ann', 'allow', 'all', 'new/#')")
+        .await?;
+    let (mut client, _) = Client::admitted(&local.address(1), &options).await?;
+    assert_eq!(client.subscribe("new/#").await?, ReasonCode::GrantedQos1);
+    client.leave().await?;
+    let (mut publisher, _) = Client::admitted(&local.address(1), &ann("c2")).await?;
+    assert_eq!(publisher.publish("new/1", "queued").await?, ReasonCode::Success);
+    let (mut client, _) = Client::admitted(&local.address(0), &options).await?;
+    assert_eq!(client.message(WITHIN).await?, Some(("new/1".into(), "queued".into())));
+    local.stop().await
+}
