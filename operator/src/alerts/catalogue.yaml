@@ -830,8 +830,9 @@ alerts:
   - look up who wrote the access Secret (metadata.managedFields)
   avoid: Do not edit the access Secret by hand; the operator owns it.
   clients: >-
-    Nothing changes for clients of that broker: the earlier rules stay in force. Users and rights of the refused
+    The earlier rules stay in force on that broker. Users and rights of the refused
     revision do not exist there, and revoked ones still do.
+    The broker answers CONNACK 0x88 if its rules deny a subscription of a resumed session and another broker has newer rules.
   resolved: mqtt_broker_acl_rejected_revision is 0, and AclSynced is True with reason AllNodesEnforce.
   panels: [Access revision, Brokers behind on access rules]
   samples:
