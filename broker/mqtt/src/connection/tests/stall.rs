@@ -445,7 +445,9 @@ async fn a_client_that_is_behind_does_not_keep_its_connection_after_a_takeover_3
     for closes in [&[Close::TakenOver][..], &[Close::QueueFull, Close::TakenOver]] {
         let bench = Bench::new();
         let mut client = behind_large_messages(&bench).await;
-        closes.iter().for_each(|why| bench.fake.close(*why));
+        for why in closes {
+            bench.fake.close(*why);
+        }
         client.send_all(vec![Packet::Publish(publish(QoS::AtMostOnce, 0)); 1000]).await;
         let mut messages = 0;
         let last = loop {

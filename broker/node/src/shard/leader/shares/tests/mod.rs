@@ -1,3 +1,5 @@
+//! Which member gets which message of a share.
+
 mod reports;
 
 use bytes::Bytes;
