@@ -57,8 +57,8 @@ fn changed(document: &Document) -> Document {
     Document { format: document.format, revision: document.revision + 1, users }
 }
 
-async fn is_enforced(local: &Local, ordinal: usize, document: &Document) -> Result<()> {
-    let look = async || (series::<u64>(local, ordinal, REVISION).await == [document.revision]).then_some(());
+async fn is_enforced(local: &Local, document: &Document) -> Result<()> {
+    let look = async || (series::<u64>(local, 0, REVISION).await == [document.revision]).then_some(());
     until("the complete set is enforced", LIMIT, look).await
 }
 
@@ -91,7 +91,7 @@ async fn half_updated_access_files_evict_no_client_and_the_complete_set_takes_ef
     assert_eq!(old.users.iter().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["dispatcher", "worker"]);
     old.revision += 1;
     write(&mount, &old, &[FIRST, SECOND, INDEX_KEY])?;
-    is_enforced(&local, 0, &old).await?;
+    is_enforced(&local, &old).await?;
 
     let options = Options::new("dispatcher", "dispatcher", &local.password("dispatcher")?);
     let (mut dispatcher, _) = Client::admitted(&address, &options).await?;
@@ -115,7 +115,7 @@ async fn half_updated_access_files_evict_no_client_and_the_complete_set_takes_ef
     assert_eq!(series::<u64>(&local, 0, REVISION).await, [old.revision]);
 
     write(&mount, &new, &[FIRST])?;
-    is_enforced(&local, 0, &new).await?;
+    is_enforced(&local, &new).await?;
     assert_eq!(ousted.closed(LIMIT).await?, Some(ReasonCode::NotAuthorized));
     let is_allowed = async || dispatcher.publish("extra/1", "x").await.ok().filter(|reason| !reason.is_error());
     until("the new rule holds for the connected dispatcher", LIMIT, is_allowed).await?;
@@ -137,7 +137,7 @@ async fn a_broker_with_an_older_document_takes_no_subscription_and_no_message_fr
     behind.becomes_ready(&local, 2).await?;
     let new = changed(&read(&mount)?);
     write(&mount, &new, &all)?;
-    is_enforced(&local, 0, &new).await?;
+    is_enforced(&local, &new).await?;
 
     let worker = Options::new("deploy.kept.1", "worker", &local.password("worker")?);
     let (mut client, _) = Client::admitted(&local.address(0), &worker).await?;

@@ -94,7 +94,7 @@ async fn sigterm_ends_a_broker_whose_start_takes_long() -> Result<()> {
     let local = Local::start(&manifest(&folder, 1)?, &folder.path().join("data"), free_port()?).await?;
     let (file, _no_restart) = (local.config(0), kill_and_keep_down(&local, &[0]).await?);
     let mut config = Config::load(&file)?;
-    // The broker reads its certificates after its log, and nobody writes to these pipes.
+    // The broker reads its certificates after its log. They are pipes without a writer, so that read blocks.
     config.paths.peer_tls = folder.path().to_owned();
     let mut make_pipes = tokio::process::Command::new("mkfifo");
     ensure!(make_pipes.args([TLS_CA, TLS_CERT, TLS_KEY]).current_dir(folder.path()).status().await?.success());

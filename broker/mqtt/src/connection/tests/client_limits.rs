@@ -50,9 +50,7 @@ async fn a_reason_is_left_out_of_puback_and_pubrec_where_it_does_not_fit_3_4_2_2
 #[tokio::test(start_paused = true)]
 async fn only_publishes_wait_while_the_client_can_receive_no_more_4_9_0_3() {
     let bench = Bench::new();
-    let mut request = connect(V5);
-    request.properties.receive_maximum = Some(1);
-    let mut client = bench.connect_with(request).await;
+    let mut client = bench.connect_with_receive_maximum(1).await;
     for packet in [1, 2] {
         bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(packet), 0))).await;
     }

@@ -106,9 +106,7 @@ async fn expiring(client: &mut Client) -> (Option<PacketId>, Option<u32>) {
 #[tokio::test(start_paused = true)]
 async fn time_that_a_message_waits_for_its_client_counts_towards_its_expiry_3_3_2_5() {
     let bench = Bench::new();
-    let mut request = connect(V5);
-    request.properties.receive_maximum = Some(1);
-    let mut client = bench.connect_with(request).await;
+    let mut client = bench.connect_with_receive_maximum(1).await;
     for (packet, expiry, dup) in [(1, 3, false), (2, 3, false), (5, 3, true), (3, 10, false), (4, 3, true)] {
         let mut message = Arc::unwrap_or_clone(delivery(QoS::AtLeastOnce, None, 0).message);
         message.properties.message_expiry_interval = Some(expiry);
@@ -179,9 +177,7 @@ async fn puback_and_pubcomp_tell_the_session_and_pubrec_is_committed_before_pubr
 #[tokio::test(start_paused = true)]
 async fn no_more_is_sent_than_the_client_can_receive_3_3_4_9() {
     let bench = Bench::new();
-    let mut request = connect(V5);
-    request.properties.receive_maximum = Some(2);
-    let mut client = bench.connect_with(request).await;
+    let mut client = bench.connect_with_receive_maximum(2).await;
     for packet in [1, 49_152, 2, 49_153] {
         bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(packet), 0))).await;
     }
@@ -200,9 +196,7 @@ async fn no_more_is_sent_than_the_client_can_receive_3_3_4_9() {
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_ends_names_the_deliveries_that_it_has_not_sent() {
     let bench = Bench::new();
-    let mut request = connect(V5);
-    request.properties.receive_maximum = Some(1);
-    let mut client = bench.connect_with(request).await;
+    let mut client = bench.connect_with_receive_maximum(1).await;
     let deliver = |qos, packet| Event::Deliver(delivery(qos, Some(packet), 0));
     let (one, two) = (QoS::AtLeastOnce, QoS::ExactlyOnce);
     let close = Event::Close(Close::Fenced);
@@ -218,9 +212,7 @@ async fn a_connection_that_ends_names_the_deliveries_that_it_has_not_sent() {
 #[tokio::test(start_paused = true)]
 async fn the_newest_live_copy_at_qos_0_follows_a_retained_copy_that_waits_for_the_receive_maximum() {
     let bench = Bench::new();
-    let mut request = connect(V5);
-    request.properties.receive_maximum = Some(1);
-    let mut client = bench.connect_with(request).await;
+    let mut client = bench.connect_with_receive_maximum(1).await;
     let mut retained = delivery(QoS::AtLeastOnce, Some(1), 2);
     Arc::make_mut(&mut retained.message).retain = true;
     let job = |packet| delivery(QoS::AtLeastOnce, Some(packet), 1);
@@ -250,9 +242,7 @@ async fn the_newest_live_copy_at_qos_0_follows_a_retained_copy_that_waits_for_th
 #[tokio::test(start_paused = true)]
 async fn a_packet_that_came_with_an_acknowledgement_is_handled_after_a_large_message() {
     let bench = Bench::new();
-    let mut request = connect(V5);
-    request.properties.receive_maximum = Some(1);
-    let mut client = bench.connect_with(request).await;
+    let mut client = bench.connect_with_receive_maximum(1).await;
     for packet in [1, 2] {
         bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(packet), 70_000))).await;
     }

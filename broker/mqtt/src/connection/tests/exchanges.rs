@@ -4,7 +4,7 @@ use covey_codec::packet::{Ack, Publish, PublishProperties};
 use covey_codec::{Packet, QoS, ReasonCode};
 use tokio::time::sleep;
 
-use super::client::{connect, id, publish};
+use super::client::{id, publish};
 use super::deliver::delivery;
 use super::fake::Call;
 use super::{BOTH, Bench, SECOND, V5};
@@ -67,9 +67,7 @@ async fn a_puback_with_an_error_ends_a_delivery_4_4_0_2() {
 #[tokio::test(start_paused = true)]
 async fn an_acknowledgement_ends_no_delivery_that_was_not_sent() {
     let bench = Bench::new();
-    let mut request = connect(V5);
-    request.properties.receive_maximum = Some(1);
-    let mut client = bench.connect_with(request).await;
+    let mut client = bench.connect_with_receive_maximum(1).await;
     for packet in [1, 2] {
         bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(packet), 0))).await;
     }

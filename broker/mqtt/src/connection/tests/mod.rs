@@ -153,6 +153,13 @@ impl Bench {
         self.connect_with(connect(version)).await
     }
 
+    /// Connects an MQTT 5 client that takes this many unacknowledged messages.
+    async fn connect_with_receive_maximum(&self, maximum: u16) -> Client {
+        let mut request = connect(V5);
+        request.properties.receive_maximum = Some(maximum);
+        self.connect_with(request).await
+    }
+
     /// Waits until every connection has ended and has been counted.
     async fn all_over(&self) {
         self.drain.tasks().close();
