@@ -228,7 +228,10 @@ impl Group {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let answered = |voter| *metrics.heartbeat.as_ref()?.get(&voter)?;
-        let mut others = metrics.membership_config.membership().voter_ids().filter(|voter| *voter != metrics.id);
+        // An election needs the voters that leave until their removal is committed.
+        let configs = [&metrics.membership_config, &metrics.committed_membership_config];
+        let voters = configs.into_iter().flat_map(|config| config.membership().voter_ids());
+        let mut others = voters.filter(|voter| *voter != metrics.id);
         others.any(|voter| answered(voter).is_some_and(|sent| sent.elapsed() < self.election_max))
             && metrics.last_quorum_acked.is_none_or(|sent| sent.elapsed() >= self.election_max)
     }

@@ -355,3 +355,30 @@ async fn a_minority_whose_leader_resigns_keeps_its_term() {
     assert_eq!(cluster.converged(GROUP).await.len(), 1);
     cluster.stop_all().await;
 }
+
+/// Nodes 1 and 2 have the joint membership, so they need the vote of a node that leaves.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_only_followers_are_leaving_does_not_keep_the_others_from_an_election() {
+    let mut cluster = five_voters().await;
+    cluster.write(GROUP, command(1, 1, 0)).await;
+    cluster.converged(GROUP).await;
+    // The joint membership is not committed before the cut.
+    let mut hung_disks = Vec::new();
+    for id in [2, 3, 5] {
+        hung_disks.push(Arc::clone(&cluster.nodes[&id].syncs).write_owned().await);
+    }
+    let (leader, staying) = (cluster.cluster(4), members(&[(1, 0), (2, 1), (4, 3)]));
+    let cut = async {
+        let has_joint = || {
+            let status = leader.status(GROUP);
+            status.joint && status.lag[&NodeId::new(1)] == Some(0)
+        };
+        eventually("node 1 lacks the joint membership", has_joint).await;
+        cluster.net.cut_pairs.write().extend([(4, 1), (4, 2)]);
+        drop(hung_disks);
+    };
+    assert!(tokio::join!(leader.set_voters(GROUP, staying, BTreeMap::new()), cut).0.is_err());
+    cluster.leader_where(GROUP, |leader| leader != 4).await;
+    cluster.write(GROUP, command(1, 2, 0)).await;
+    cluster.stop_all().await;
+}
