@@ -31,6 +31,8 @@ pub(super) struct Compaction {
     any_from: Option<Instant>,
     /// Most bytes of rows since the last full compaction, or since the start.
     peak_row_bytes: u64,
+    /// Bytes of room that the next full compaction needs at least. It is 0 unless the last one was aborted.
+    min_room: u64,
 }
 
 impl Compaction {
@@ -55,12 +57,13 @@ impl Compaction {
         let in_use = row_bytes.map(|row_bytes| self.bytes_in_use(tables.bytes(), row_bytes));
         if let Some(in_use) = in_use.filter(|in_use| is_urgent || tables.bytes() >= 2 * in_use + SMALL_BYTES) {
             let may_begin = is_urgent || self.full_from.is_none_or(|from| Instant::now() >= from);
-            is_done = may_begin && tables.has_room(in_use);
+            is_done = may_begin && tables.has_room(in_use.max(self.min_room).min(tables.bytes()));
             if is_done {
-                let began = Instant::now();
-                // Before it, so that an estimate that was too low does not fill the volume again and again.
-                self.peak_row_bytes = row_bytes.unwrap_or(0);
+                let (began, row_bytes) = (Instant::now(), row_bytes.unwrap_or(0));
+                // After an abort the estimate may have been too low, and must not fill the volume again and again.
+                self.min_room = row_bytes;
                 tables.compact_all()?;
+                (self.min_room, self.peak_row_bytes) = (0, row_bytes);
                 self.full_from = Some(end_of_pause(began));
             }
         }

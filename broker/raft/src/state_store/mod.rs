@@ -127,6 +127,16 @@ fn group_of_generation(name: &str) -> Option<GroupId> {
     group.parse().ok().filter(|_| generation.parse::<u64>().is_ok()).map(GroupId::new)
 }
 
+/// Returns the directory of each generation in `dir` with its group.
+fn generations(dir: &Path) -> Result<Vec<(GroupId, PathBuf)>, StoreError> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).map_err(StoreError::file("read", dir))? {
+        let entry = entry.map_err(StoreError::file("read", dir))?;
+        found.extend(entry.file_name().to_str().and_then(group_of_generation).map(|group| (group, entry.path())));
+    }
+    Ok(found)
+}
+
 /// Removes what an interrupted transfer or installation of a snapshot has left in a data directory whose groups do not run. That may
 /// have filled the volume, so a broker calls it before it writes anything. Blocks.
 ///
@@ -139,17 +149,14 @@ pub fn remove_abandoned_snapshots(data: &Path) -> Result<(), StoreError> {
     }
     // The switch to a new generation may be visible, but not durable.
     sync_dir(&dir).map_err(StoreError::file("fsync", &dir))?;
-    for entry in fs::read_dir(&dir).map_err(StoreError::file("read", &dir))? {
-        let entry = entry.map_err(StoreError::file("read", &dir))?;
-        let name = entry.file_name();
-        let Some(group) = name.to_str().and_then(group_of_generation) else { continue };
+    for (group, path) in generations(&dir)? {
         let current = tables_dir(&dir, group, read_generation(&generation_file(&dir, group))?);
         // The number has no checksum, so this entry may be the real current generation.
         if !current.try_exists().map_err(StoreError::file("read", &current))? {
             return Err(StoreError::lost(&current, "is missing"));
         }
-        if entry.path() != current {
-            fs::remove_dir_all(entry.path()).map_err(StoreError::file("remove", &entry.path()))?;
+        if path != current {
+            fs::remove_dir_all(&path).map_err(StoreError::file("remove", &path))?;
         }
     }
     Ok(())
@@ -161,18 +168,11 @@ pub fn remove_abandoned_snapshots(data: &Path) -> Result<(), StoreError> {
 /// # Errors
 /// If a file operation fails, or the tables are damaged.
 pub fn remove_abandoned_tables(data: &Path) -> Result<(), StoreError> {
-    let dir = data.join(DIR);
-    if !dir.exists() {
+    if !data.join(DIR).exists() {
         return Ok(());
     }
     let store = StateStore::open(data, 0, tokio::sync::mpsc::channel(1).0)?;
-    for entry in fs::read_dir(&dir).map_err(StoreError::file("read", &dir))? {
-        let name = entry.map_err(StoreError::file("read", &dir))?.file_name();
-        if let Some(group) = name.to_str().and_then(group_of_generation) {
-            store.group(group)?;
-        }
-    }
-    Ok(())
+    generations(&store.dir)?.into_iter().try_for_each(|(group, _)| store.group(group).map(drop))
 }
 
 /// Result of applying some entries.

@@ -59,7 +59,7 @@ pub(crate) struct Tables {
     /// Set once a write or a compaction has failed.
     has_failed: AtomicBool,
     /// Keeps the store open.
-    store: StateStore,
+    pub(super) store: StateStore,
 }
 
 impl Tables {

@@ -416,3 +416,21 @@ fn an_aborted_compaction_keeps_the_tables_that_are_written_meanwhile() {
     drop(group);
     assert_eq!(stored(&open(dir.path())).len(), 8 + 18);
 }
+
+/// Another writer takes the room during the compaction. The tables then take no more bytes than the rows that are left.
+#[tokio::test(start_paused = true)]
+async fn a_full_compaction_of_compressed_rows_is_repeated_after_an_abort() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut group, body) = (open_without_room(dir.path()), [&noise()[..MIB / 4], &vec![0; 3 * MIB / 4]].concat());
+    // The estimate finds room. The guard of the tables has a copy of the margin, and finds none.
+    Arc::get_mut(group.tables.get_mut()).unwrap().store.room.margin = 0;
+    let mut compaction = Compaction::default();
+    write(&group, 1, |rows| (0..40).for_each(|key| rows.add([key], body.clone())));
+    compaction.run(&group.tables(), Some(40 << 20)).unwrap();
+    write(&group, 2, |rows| (0..30).for_each(|key| rows.delete([key])));
+    assert!(!compaction.run(&group.tables(), Some(10 << 20)).unwrap());
+    assert_eq!(size(dir.path()) / MIB, 10);
+    drop(group);
+    assert!(compaction.run(&open(dir.path()).tables(), Some(10 << 20)).unwrap());
+    assert_eq!(size(dir.path()) / MIB, 2);
+}
