@@ -25,6 +25,7 @@ use super::node_session::NodeSession;
 use super::unanswered::Unanswered;
 use super::will_wait::WillTopic;
 use crate::clock::whole_seconds;
+use crate::lease::EpochOver;
 use crate::publish::{WillAuthor, message};
 use crate::shard::HeldSession;
 use crate::transient::TransientSession;
@@ -33,7 +34,7 @@ use crate::transient::TransientSession;
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The part of it in which it may wait for earlier CONNECTs with its client id. A later claim would only close their connection.
 const TURN_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time that it waits for meta at least. On a busy node its claim may be committed long before it runs again.
+/// Time that it waits for meta and for a lease at least. On a busy node its claim may be committed long before it runs again.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a CONNECT gives the former connection of its client no further turn. That one may never stop sending.
 const FORMER_PATIENCE: Duration = Duration::from_secs(1);
@@ -100,21 +101,26 @@ impl Sessions for NodeSessions {
             info!(client_id = client_id(), missed = claimed.missed, "the session's full queue missed messages");
         }
         let connected = self.open(&request, &claimed, epoch, connection);
-        // The messages and the will of the former connection may have been stored as hints before the claim was answered.
-        if timeout_at(until.max(Instant::now() + BARRIER_TIMEOUT), context.handoff.barrier(epoch)).await.is_err() {
-            debug!(client_id = client_id(), "refused: this node has not caught up with meta in time");
-            connected.session.end(Ended::refused(claimed.present));
-            return Err(ReasonCode::ServerUnavailable);
-        }
-        context.open_shares(&connected.session.local);
-        if context.lease.until_valid(epoch).await.is_err() {
+        let session = &connected.session;
+        let is_ready = async {
+            // The messages and the will of the former connection may have been stored as hints before the claim was answered.
+            context.handoff.barrier(epoch).await;
+            context.lease.until_valid(epoch).await
+        };
+        match timeout_at(until.max(Instant::now() + BARRIER_TIMEOUT), is_ready).await {
+            Ok(Ok(())) => {
+                // Only now, since the messages of a share would wait with a connection that does not deliver yet.
+                context.open_shares(&session.local);
+                return Ok(connected);
+            }
             // `open` may have registered the session in the next epoch, and no connection will end it.
-            let session = &connected.session;
-            session.shard().let_go(&session.local.client, session.local.owner);
-            context.close_shares(&session.local);
-            return Err(ReasonCode::ServerUnavailable);
+            Ok(Err(EpochOver)) => session.shard().let_go(&session.local.client, session.local.owner),
+            Err(_) => {
+                debug!(client_id = client_id(), "refused: this node has no lease, or has not caught up with meta");
+                session.end(Ended::refused(claimed.present));
+            }
         }
-        Ok(connected)
+        Err(ReasonCode::ServerUnavailable)
     }
 }
 

@@ -1,13 +1,16 @@
 //! Connections on several nodes that compete for one client id.
 
-use covey_codec::{PacketId, QoS};
+use std::time::Duration;
+
+use covey_codec::{PacketId, QoS, ReasonCode};
 use covey_mqtt::events::Receiver;
 use covey_mqtt::session::{Close, ConnectRequest, Ended, Event, Message, Published, Session, Sessions, Subscription};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use tokio::time::timeout;
 
-use crate::one_shard::{self, disconnect, keep_clients, publish, subscribe, take, undisturbed};
+use crate::one_shard::{self, SHARD, disconnect, keep_clients, publish, subscribe, take, undisturbed};
 use crate::test_cluster::{TestCluster, filter, message, receive, request, text, until, within};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
@@ -124,4 +127,25 @@ async fn a_connection_that_is_taken_over_while_its_node_is_cut_off_cannot_change
     assert_eq!(receive(&mut new).await.0, "last");
     assert!(within("PUBCOMP", new.session.release(unreleased)).await, "the packet id was still in use");
     assert_eq!(answers.next().now_or_never(), None);
+}
+
+/// The lease of node 1 lapses during the claim. It returns only a minute later, when the epoch of the lost node 2 is over.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connect_does_not_wait_for_a_lease_beyond_its_deadline() {
+    let cluster = one_shard::cluster(|config| {
+        keep_clients(config);
+        config.fence.lease = Duration::from_secs(3);
+    })
+    .await;
+    cluster.lead(SHARD, 0).await;
+    cluster.all_serve().await;
+    let (links, sessions) = (cluster.links(), cluster.sessions(1));
+    (0..2).for_each(|other| links.cut(2, other));
+    links.cut_calls(1, 0);
+    let lapse = async {
+        until("the lease lapses", || !sessions.is_serving()).await;
+        links.heal_calls(1, 0);
+    };
+    let answered = timeout(Duration::from_secs(20), sessions.connect(request("c", 600)));
+    assert_eq!(tokio::join!(answered, lapse).0.map(Result::err), Ok(Some(ReasonCode::ServerUnavailable)));
 }
