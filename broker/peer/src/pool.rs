@@ -191,7 +191,10 @@ impl Pool {
     /// connections to that one would then never end.
     pub fn prefer(&self, node: NodeId, ordinal: Ordinal) {
         for slot in Purpose::ALL.map(|purpose| self.inner.slot(ordinal, purpose)) {
-            slot.ready.rcu(|ready| ready.clone().filter(|ready| ready.node == node));
+            let ready = slot.ready.load();
+            if ready.as_ref().is_some_and(|ready| ready.node != node) {
+                slot.ready.compare_and_swap(&ready, None);
+            }
         }
     }
 

@@ -183,7 +183,7 @@ impl Shares {
     }
 
     /// Ends the part of all connections behind a link that has ended. Their messages go to others after [`REPORT_TIME`],
-    /// unless the node is back by then and reports them.
+    /// unless the node is back by then and reports them. While other links keep failing, [`REPORT_TIME_MAX`] can shorten that time.
     pub(super) fn drop_link(&mut self, link: LinkId) {
         self.opened.retain(|_, clients| {
             clients.retain(|_, opened| opened.link != link);
