@@ -88,7 +88,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             if self.is_out_of_room {
                 return Ok(());
             }
-            match self.packet_ids.publish(packet_id, qos, dup, self.version)? {
+            match self.packet_ids.publish(packet_id, qos, dup)? {
                 Admission::Begin => self.check_receive_maximum()?,
                 Admission::Ignore => return Ok(()),
                 Admission::Repeat => return self.push(&Packet::PubRec(Ack::success(packet_id))),

@@ -127,12 +127,10 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
                     self.filters.note_answer(&filter, request, code.is_error());
                 }
                 self.log_filters_beyond_limits(&reasons);
-                self.packet_ids.free(packet_id);
                 let packet = |properties| Packet::SubAck(SubAck { packet_id, properties, reasons: reasons.clone() });
                 return self.push_explained(packet, denied);
             }
             Reply::UnsubAck(packet_id, reasons) => {
-                self.packet_ids.free(packet_id);
                 Packet::UnsubAck(UnsubAck { packet_id, properties: AckProperties::default(), reasons })
             }
             Reply::NoRoom => {

@@ -1,18 +1,17 @@
-//! The packet identifiers that a client has in use on its connection (MQTT 5, 2.2.1).
+//! The packet identifiers that a client has in use for its publishes (MQTT 5, 2.2.1).
 //!
-//! [MQTT-2.2.1-3] requires an unused identifier for every new PUBLISH above QoS 0, SUBSCRIBE and UNSUBSCRIBE, and
-//! [MQTT-4.4.0-1] lets MQTT 5 clients resend a PUBLISH only after a reconnect. Invariant: an identifier has at most one
-//! exchange at a time, so the number of identifiers bounds what a client has unacknowledged.
+//! [MQTT-2.2.1-3] requires an unused identifier for every new PUBLISH above QoS 0. Invariant: an identifier has at most one
+//! publish at a time, so the number of identifiers bounds what a client has unacknowledged. Those of SUBSCRIBE and UNSUBSCRIBE are
+//! not checked (docs/adr/0097-repeated-packet-ids.md).
 //!
 //! ```text
 //! PUBLISH qos 1: Published --PUBACK--> free
 //! PUBLISH qos 2: Published --PUBREC--> Received --PUBREL came--> Released --PUBCOMP--> free
-//! (UN)SUBSCRIBE: Requested --SUBACK, UNSUBACK--> free
 //! ```
 
 use std::collections::BTreeMap;
 
-use covey_codec::{PacketId, ProtocolVersion, QoS};
+use covey_codec::{PacketId, QoS};
 
 use super::close::Ending;
 
@@ -28,8 +27,6 @@ enum Use {
     Received,
     /// A PUBLISH at QoS 2 whose PUBREL has been received.
     Released,
-    /// A SUBSCRIBE or an UNSUBSCRIBE.
-    Requested,
 }
 
 /// How a PUBLISH has to be handled.
@@ -48,8 +45,6 @@ pub(super) enum Admission {
 pub(super) struct PacketIds {
     /// Exchange of each identifier in use.
     uses: BTreeMap<PacketId, Use>,
-    /// Number of entries that are [`Use::Requested`].
-    requests: u16,
     /// Number of entries that are [`Use::Received`].
     unreleased: u16,
 }
@@ -57,7 +52,7 @@ pub(super) struct PacketIds {
 impl PacketIds {
     /// Returns the number of publishes that are not completely acknowledged, which the receive maximum bounds (4.9).
     pub(super) fn publishes(&self) -> usize {
-        self.uses.len() - usize::from(self.requests)
+        self.uses.len()
     }
 
     /// Returns the bytes of memory for the identifiers whose PUBREL the client owes. MQTT 3.1.1 has no receive maximum that bounds them.
@@ -71,46 +66,25 @@ impl PacketIds {
             Some(exchange) => self.uses.insert(id, exchange),
             None => self.uses.remove(&id),
         };
-        for (count, counted) in [(&mut self.requests, Use::Requested), (&mut self.unreleased, Use::Received)] {
-            *count = *count - u16::from(former == Some(counted)) + u16::from(exchange == Some(counted));
-        }
+        self.unreleased -= u16::from(former == Some(Use::Received));
+        self.unreleased += u16::from(exchange == Some(Use::Received));
     }
 
     /// Handles a PUBLISH above QoS 0.
     ///
     /// # Errors
     /// Fails if the identifier is in use for another exchange.
-    pub(super) fn publish(
-        &mut self,
-        id: PacketId,
-        qos: QoS,
-        dup: bool,
-        version: ProtocolVersion,
-    ) -> Result<Admission, Ending> {
+    pub(super) fn publish(&mut self, id: PacketId, qos: QoS, dup: bool) -> Result<Admission, Ending> {
         match self.uses.get(&id) {
             None => {
                 self.set(id, Some(Use::Published(qos)));
                 Ok(Admission::Begin)
             }
             Some(Use::Received) if dup && qos == QoS::ExactlyOnce => Ok(Admission::Repeat),
-            // MQTT 3.1.1 allows a client to resend a PUBLISH on the same connection.
-            Some(Use::Published(first)) if dup && *first == qos && version == ProtocolVersion::V311 => {
-                Ok(Admission::Ignore)
-            }
-            Some(_) => Err(in_use()),
+            // MQTT 3.1.1 allows a client to resend a PUBLISH on the same connection. Some do it in MQTT 5 too, against [MQTT-4.4.0-1].
+            Some(Use::Published(first)) if dup && *first == qos => Ok(Admission::Ignore),
+            Some(_) => Err(Ending::protocol_error("packet identifier is in use [MQTT-2.2.1-3]")),
         }
-    }
-
-    /// Handles a SUBSCRIBE or UNSUBSCRIBE.
-    ///
-    /// # Errors
-    /// Fails if the identifier is in use.
-    pub(super) fn request(&mut self, id: PacketId) -> Result<(), Ending> {
-        if self.uses.contains_key(&id) {
-            return Err(in_use());
-        }
-        self.set(id, Some(Use::Requested));
-        Ok(())
     }
 
     /// Records a sent PUBREC without error.
@@ -132,7 +106,7 @@ impl PacketIds {
         match self.uses.get(&id) {
             Some(Use::Received | Use::Released) => self.set(id, Some(Use::Released)),
             None => {}
-            Some(Use::Published(_) | Use::Requested) => {
+            Some(Use::Published(_)) => {
                 return Err(Ending::protocol_error("pubrel before pubrec [MQTT-4.3.3-4]"));
             }
         }
@@ -150,8 +124,4 @@ impl PacketIds {
     pub(super) fn free(&mut self, id: PacketId) {
         self.set(id, None);
     }
-}
-
-fn in_use() -> Ending {
-    Ending::protocol_error("packet identifier is in use [MQTT-2.2.1-3]")
 }

@@ -76,7 +76,6 @@ impl Removal {
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_subscribe(&mut self, packet: Subscribe, size: usize) -> Result<(), Ending> {
-        self.packet_ids.request(packet.packet_id)?;
         let count = packet.subscriptions.len();
         let size = self.admit_request(size, count)?;
         let (refused, admitted, passed, parts) = (Vec::with_capacity(count), Vec::new(), Vec::new(), Parts::new());
@@ -183,7 +182,6 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
 
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe, size: usize) -> Result<(), Ending> {
         let packet_id = unsubscribe.packet_id;
-        self.packet_ids.request(packet_id)?;
         // UNSUBACK of MQTT 3.1.1 cannot refuse a filter, and that of MQTT 5 has no code for a quota.
         if unsubscribe.filters.len() > self.max_filters_per_packet() {
             return Err(Ending::told(

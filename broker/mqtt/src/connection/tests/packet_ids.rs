@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use super::client::{Client, id, publish, subscribe, unsubscribe};
 use super::counts::Count;
 use super::fake::Call;
-use super::{BOTH, Bench, SECOND, V5, V311, limits};
+use super::{BOTH, Bench, SECOND, V5, limits};
 use crate::connection::{Closed, Limits};
 
 /// Returns a client whose requests stay unanswered.
@@ -36,43 +36,41 @@ async fn a_publish_under_an_identifier_in_use_ends_the_connection_2_2_1_3() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_identifier_in_use_is_in_use_for_every_kind_of_packet_2_2_1_3() {
-    let packets = [
-        || Packet::Publish(publish(QoS::AtLeastOnce, 1)),
-        || Packet::Publish(publish(QoS::ExactlyOnce, 1)),
-        || subscribe(1, &[("t", QoS::AtMostOnce)]),
-        || unsubscribe(1, &["t"]),
-    ];
+async fn each_subscribe_and_unsubscribe_is_answered_also_if_its_identifier_is_in_use() {
     for version in BOTH {
-        for (first, second) in packets.iter().flat_map(|first| packets.iter().map(move |second| (first, second))) {
-            let bench = Bench::new();
-            let mut client = held(&bench, version).await;
-            client.send_all([first(), second()]).await;
-            client.expect_end(ReasonCode::ProtocolError).await;
-            assert_eq!(calls(&bench), 1, "{:?} after {:?}", second(), first());
+        let bench = Bench::new();
+        let mut client = held(&bench, version).await;
+        let message = || Packet::Publish(publish(QoS::AtLeastOnce, 1));
+        let [first, second] = ["a", "b"].map(|filter| subscribe(1, &[(filter, QoS::AtMostOnce)]));
+        client.send_all([first, message(), second, unsubscribe(1, &["a"])]).await;
+        client.ping().await;
+        for number in [0, 2, 3] {
+            bench.fake.complete(number);
         }
+        client.suback().await;
+        client.suback().await;
+        assert!(matches!(client.recv().await, Packet::UnsubAck(_)));
+        // These answers have not freed the identifier of the publish.
+        client.send(message()).await;
+        client.expect_end(ReasonCode::ProtocolError).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repetition_on_the_same_connection_is_an_error_in_mqtt_5_and_ignored_in_3_1_1_4_4_0_1() {
-    for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
-        let again = || Packet::Publish(Publish { dup: true, ..publish(qos, 1) });
-        let bench = Bench::new();
-        let mut client = held(&bench, V5).await;
-        client.send_all([Packet::Publish(publish(qos, 1)), again()]).await;
-        client.expect_end(ReasonCode::ProtocolError).await;
-
-        let bench = Bench::new();
-        let mut client = held(&bench, V311).await;
-        client.send(Packet::Publish(publish(qos, 1))).await;
-        client.send_all((0..100).map(|_| again())).await;
-        client.ping().await;
-        assert_eq!(calls(&bench), 1);
-        bench.fake.complete(0);
-        let ack = if qos == QoS::AtLeastOnce { Packet::PubAck } else { Packet::PubRec };
-        client.expect_ack(ack, 1, ReasonCode::Success).await;
-        client.ping().await;
+async fn a_repetition_of_an_unanswered_publish_is_ignored() {
+    for version in BOTH {
+        for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
+            let bench = Bench::new();
+            let mut client = held(&bench, version).await;
+            client.send(Packet::Publish(publish(qos, 1))).await;
+            client.send_all((0..100).map(|_| Packet::Publish(Publish { dup: true, ..publish(qos, 1) }))).await;
+            client.ping().await;
+            assert_eq!(calls(&bench), 1);
+            bench.fake.complete(0);
+            let ack = if qos == QoS::AtLeastOnce { Packet::PubAck } else { Packet::PubRec };
+            client.expect_ack(ack, 1, ReasonCode::Success).await;
+            client.ping().await;
+        }
     }
 }
 
@@ -100,17 +98,13 @@ async fn a_pubrel_does_not_free_an_identifier_before_pubrec_4_3_3_4() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_answer_frees_its_identifier() {
+async fn a_puback_frees_its_identifier() {
     for version in BOTH {
         let bench = Bench::new();
         let mut client = bench.connect(version).await;
         for _ in 0..10 {
             client.send(Packet::Publish(publish(QoS::AtLeastOnce, 1))).await;
             client.expect_ack(Packet::PubAck, 1, ReasonCode::Success).await;
-            client.send(subscribe(1, &[("t", QoS::AtMostOnce)])).await;
-            client.suback().await;
-            client.send(unsubscribe(1, &["t"])).await;
-            assert!(matches!(client.recv().await, Packet::UnsubAck(_)));
         }
     }
 }
@@ -123,7 +117,7 @@ async fn the_pubcomp_for_an_unknown_identifier_does_not_free_a_later_publish_wit
     sleep(SECOND).await;
     bench.fake.complete(0);
     assert!(matches!(client.recv().await, Packet::PubComp(_)));
-    client.send(subscribe(1, &[("t", QoS::AtMostOnce)])).await;
+    client.send(Packet::Publish(publish(QoS::AtLeastOnce, 1))).await;
     client.expect_end(ReasonCode::ProtocolError).await;
 }
 
@@ -154,7 +148,7 @@ async fn bytes_of_unanswered_subscribes_are_bounded_too() {
     let bench = Bench::with(Limits { max_subscriptions: 100, ..limits() });
     let mut client = held(&bench, V5).await;
     let filters: Vec<String> = (0..30).map(|number| format!("{}{number}", "f".repeat(2000))).collect();
-    client.send_all((1..).zip(&filters).map(|(id, filter)| subscribe(id, &[(filter, QoS::AtMostOnce)]))).await;
+    client.send_all(filters.iter().map(|filter| subscribe(1, &[(filter, QoS::AtMostOnce)]))).await;
     sleep(SECOND).await;
     assert_eq!(calls(&bench), 4, "the bound is 8192 bytes");
     bench.fake.complete(0);
