@@ -45,11 +45,20 @@ impl Key {
     }
 }
 
+/// What the database has answered about a client.
+pub(super) struct Answer {
+    pub(super) hash: Hash,
+    pub(super) rules: Rules,
+    /// A time before the query for the rules was sent.
+    pub(super) asked: Instant,
+}
+
 /// What was read of a user.
 pub(super) struct Entry {
     hash: Hash,
     /// Bytes that it is charged, with its key.
     bytes: usize,
+    /// When its rules were asked for.
     read: Instant,
     /// When it is to be read again.
     due: Instant,
@@ -86,8 +95,12 @@ impl Cache {
 
     /// Keeps what was read of a client until it is `ttl` old. Returns the grant, and whether that of connected clients has
     /// changed. There is no grant if there is no room; one that a connected client has is then taken back, since its rules are
-    /// no longer those in the database.
-    pub(super) fn put(&mut self, key: &Key, hash: Hash, rules: Rules, ttl: Duration) -> (Option<Arc<Grant>>, bool) {
+    /// no longer those in the database. An entry whose rules were asked for later than these stays as it is.
+    pub(super) fn put(&mut self, key: &Key, answer: Answer, ttl: Duration) -> (Option<Arc<Grant>>, bool) {
+        let Answer { hash, rules, asked } = answer;
+        if let Some(newer) = self.entries.get(key).filter(|entry| entry.read > asked) {
+            return (Some(newer.grant.clone()), false);
+        }
         let is_connected = self.is_used(key);
         let known = self.entries.get(key).map(|entry| (entry.bytes, entry.grant.clone()));
         let former = known.as_ref().map_or(0, |(bytes, _)| *bytes);
@@ -112,20 +125,19 @@ impl Cache {
             }
             None => Grant::new(rules),
         };
-        let (read, due) = (Instant::now(), Instant::now() + ttl);
+        let (read, due) = (asked, Instant::now() + ttl);
         self.entries.insert(key.clone(), Entry { hash, bytes, read, due, grant: grant.clone() });
         (Some(grant), is_changed && is_connected)
     }
 
-    /// Returns the connected clients that are to be read again, and forgets some of the others.
+    /// Returns the connected clients that are to be read again, and forgets some of the others. Those that have been due for the longest
+    /// time come first: a query that times out ends a round, and must not keep the same clients from their turn each time.
     pub(super) fn due(&mut self) -> Vec<Key> {
         let now = Instant::now();
         self.forget_unused(FORGOTTEN_BYTES, |_, entry| entry.due <= now);
-        self.entries
-            .iter()
-            .filter(|(_, entry)| entry.due <= now && entry.is_used())
-            .map(|(key, _)| key.clone())
-            .collect()
+        let mut due: Vec<_> = self.entries.iter().filter(|(_, entry)| entry.due <= now && entry.is_used()).collect();
+        due.sort_by_cached_key(|(_, entry)| entry.due);
+        due.into_iter().map(|(key, _)| key.clone()).collect()
     }
 
     /// Keeps the rules of a client that could not be read.
@@ -176,11 +188,15 @@ mod tests {
         Key { username: "ann".into(), client_id: format!("c{number}"), peer: [192, 0, 2, 1].into() }
     }
 
-    fn put_topics(cache: &mut Cache, number: usize, topics: Vec<String>) -> (Option<Arc<Grant>>, bool) {
+    fn answer(topics: Vec<String>) -> Answer {
         let hash = Hash::new("$md5$salt=prefix$$AP8A/wD/AP8A/wD/AP8A/w").unwrap();
         let mut user = superuser("ann");
         user.rules[0].topics = topics;
-        cache.put(&key(number), hash, compile_rules(&user).unwrap(), TTL)
+        Answer { hash, rules: compile_rules(&user).unwrap(), asked: Instant::now() }
+    }
+
+    fn put_topics(cache: &mut Cache, number: usize, topics: Vec<String>) -> (Option<Arc<Grant>>, bool) {
+        cache.put(&key(number), answer(topics), TTL)
     }
 
     /// Keeps a user whose topics have this many bytes.
@@ -206,6 +222,27 @@ mod tests {
         cache.revoke(&key(1));
         assert!(used.rules().is_none());
         assert_eq!((cache.entries.len(), cache.bytes), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_that_could_not_be_read_have_their_next_turn_after_all_others() {
+        let mut cache = Cache::default();
+        let _connected: Vec<_> = (0..50).map(|number| put(&mut cache, number, 10)).collect();
+        tokio::time::advance(TTL).await;
+        let slow = cache.due().swap_remove(0);
+        cache.postpone(&slow);
+        tokio::time::advance(RETRY).await;
+        assert_eq!(cache.due().last(), Some(&slow));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_answer_does_not_replace_that_to_a_later_query() {
+        let (mut cache, late) = (Cache::default(), answer(vec!["old".into()]));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let grant = put_topics(&mut cache, 1, vec!["new".into()]).0.unwrap();
+        let rules = grant.rules();
+        assert!(!cache.put(&key(1), late, TTL).1);
+        assert_eq!(grant.rules(), rules);
     }
 
     #[tokio::test]

@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use covey_contract::access::{MAX_PASSWORD_BYTES, SharedUser, User};
 use covey_contract::config::{Credentials, Sql as Settings};
-use covey_core::access::Rules;
 use covey_mqtt::scheduler::urgent;
 use covey_sql::{CONNECTIONS, Database, Error, Query, Table, Values};
 use futures::future::{BoxFuture, join_all};
@@ -30,7 +29,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use self::cache::{Cache, Key};
+use self::cache::{Answer, Cache, Key};
 use self::rows::Found;
 use super::emqx;
 use super::hash::{Hash, Work};
@@ -110,8 +109,8 @@ impl Sql {
         }
         compared?;
         let hash = found.hash.as_ref().map_err(|_| Refused::Wrong)?;
-        let rules = urgent(self.rules_for_login(&key, found.is_superuser)).await?;
-        let (grant, is_changed) = self.cache.lock().put(&key, hash.clone(), rules, self.settings.cache_ttl);
+        let answer = urgent(self.rules_for_login(&key, hash, found.is_superuser)).await?;
+        let (grant, is_changed) = self.cache.lock().put(&key, answer, self.settings.cache_ttl);
         if is_changed {
             self.context.announce();
         }
@@ -157,9 +156,9 @@ impl Sql {
     }
 
     /// Waits for a turn, and reads the rules of a client whose password has matched.
-    async fn rules_for_login(&self, client: &Key, is_superuser: bool) -> Result<Rules, Refused> {
+    async fn rules_for_login(&self, client: &Key, hash: &Hash, is_superuser: bool) -> Result<Answer, Refused> {
         let _turn = self.remote.turn().await?;
-        Ok(self.rules(client, is_superuser).await?.1)
+        Ok(self.rules(client, hash.clone(), is_superuser).await?.1)
     }
 
     /// Reads the user of a client. `None` if there is none.
@@ -168,14 +167,15 @@ impl Sql {
         Ok(rows::user(&table, self.settings.password_hash, &client.username))
     }
 
-    /// Reads the rules of a client.
-    async fn rules(&self, client: &Key, is_superuser: bool) -> Result<(User, Rules), Refused> {
+    /// Reads the rules of a client whose user has this hash.
+    async fn rules(&self, client: &Key, hash: Hash, is_superuser: bool) -> Result<(User, Answer), Refused> {
+        let asked = Instant::now();
         let ruled = if is_superuser && self.settings.superusers {
             Ok(emqx::superuser(&client.username))
         } else {
             rows::ruled(&self.ask(&self.acl_query, client).await?, client)
         };
-        let compiled = ruled.and_then(|user| compile_rules(&user).map(|rules| (user, rules)));
+        let compiled = ruled.and_then(|user| compile_rules(&user).map(|rules| (user, Answer { hash, rules, asked })));
         compiled.map_err(|problem| {
             log_refusal!(client.username, problem = problem, "the rules of a user in the database cannot be used");
             Refused::Unavailable
@@ -255,17 +255,17 @@ impl Sql {
     /// Reads a client again. Returns whether its rules have changed, or were taken back because the user is gone.
     async fn renew(&self, client: &Key) -> Result<bool, Refused> {
         let read = self.read(client).await.inspect_err(|_| self.cache.lock().postpone(client))?;
-        let Some((hash, (_, rules))) = read else {
+        let Some((_, answer)) = read else {
             self.cache.lock().revoke(client);
             return Ok(true);
         };
-        Ok(self.cache.lock().put(client, hash, rules, self.settings.cache_ttl).1)
+        Ok(self.cache.lock().put(client, answer, self.settings.cache_ttl).1)
     }
 
     /// Reads everything about a client. `None` if its user is gone or no longer has a password.
-    async fn read(&self, client: &Key) -> Result<Option<(Hash, (User, Rules))>, Refused> {
+    async fn read(&self, client: &Key) -> Result<Option<(User, Answer)>, Refused> {
         let Some(Found { hash: Ok(hash), is_superuser }) = self.find(client).await? else { return Ok(None) };
-        Ok(Some((hash, self.rules(client, is_superuser).await?)))
+        self.rules(client, hash, is_superuser).await.map(Some)
     }
 
     /// Watches the database, and keeps the rules of connected clients up to date.
@@ -299,7 +299,7 @@ impl UserSource for Sql {
                 return Ok(None);
             }
             let _turn = self.remote.turn().await?;
-            Ok(self.read(&Key::of(&client)).await?.map(|(_, (user, _))| user.into()))
+            Ok(self.read(&Key::of(&client)).await?.map(|(user, _)| user.into()))
         })
     }
 
