@@ -101,6 +101,10 @@ impl connection::Principal for Principal {
         Self::is_in_document(self)
     }
 
+    fn has_rights(&self) -> bool {
+        Self::has_rights(self)
+    }
+
     fn own_bytes(&self) -> usize {
         Self::own_bytes(self)
     }

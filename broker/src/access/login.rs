@@ -123,7 +123,7 @@ impl Access {
             return Ok(principal.clone());
         }
         if is_anonymous && self.accepts(Credentials::Anonymous) {
-            return Ok(users.anonymous());
+            return users.anonymous().ok_or(Refused::Unknown);
         }
         match self.service_account(&users, &client) {
             Some(principal) => Ok(principal),

@@ -363,7 +363,7 @@ impl Access {
         let present = if !principal.is_in_document() {
             principal.with_present_rules(users).filter(|_| users.get(principal.name()).is_none())
         } else if principal.is_anonymous() {
-            self.inner.options.anonymous.then(|| users.anonymous())
+            users.anonymous().filter(|_| self.inner.options.anonymous)
         } else {
             let present = users.get(principal.name());
             let same = present.filter(|present| present.entry().is_of_object(principal.entry().object()));

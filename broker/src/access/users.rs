@@ -29,8 +29,6 @@ pub(super) struct Users {
     by_group: HashMap<Box<str>, Arc<Principal>>,
     /// Users by the names of their certificates.
     by_certificate: HashMap<CertificateName, Vec<Arc<Principal>>>,
-    /// User of clients without user name; it has no rights if the document does not define it.
-    anonymous: Arc<Principal>,
     /// What a wrong password costs, whatever the user: each function as often as for the user who has it most.
     pub(super) work: Work,
 }
@@ -57,11 +55,6 @@ impl Users {
         let rules = count(list.iter().map(|principal| principal.rules.len()).sum());
         let (groups, list): (Vec<_>, Vec<_>) =
             list.into_iter().partition(|principal| principal.entry.group().is_some());
-        let named = list.iter().find(|principal| principal.name.is_empty());
-        let anonymous = match named {
-            Some(principal) => principal.clone(),
-            None => Arc::new(Principal::without_rights(User::anonymous(vec![]).into(), observer)),
-        };
         let (mut work, mut by_certificate) = (Work::default(), HashMap::<_, Vec<_>>::new());
         for principal in &list {
             work.raise(&Work::of(principal.proofs.valid().filter_map(Proof::hash)));
@@ -77,7 +70,6 @@ impl Users {
             rules,
             by_group: groups.iter().filter_map(|group| Some((group.entry.group()?.into(), group.clone()))).collect(),
             work,
-            anonymous,
             by_certificate,
             by_name: list.into_iter().map(|principal| (principal.name.clone(), principal)).collect(),
         })
@@ -127,9 +119,9 @@ impl Users {
         users
     }
 
-    /// Returns the user of clients without user name.
-    pub(super) fn anonymous(&self) -> Arc<Principal> {
-        self.anonymous.clone()
+    /// Returns the user of clients without user name; `None` if the document admits none.
+    pub(super) fn anonymous(&self) -> Option<Arc<Principal>> {
+        self.get("").cloned()
     }
 }
 
@@ -239,6 +231,11 @@ impl Principal {
     /// Returns whether the user is one of the access document.
     pub fn is_in_document(&self) -> bool {
         self.granted.is_none()
+    }
+
+    /// Returns whether any rule of the user or of its groups allows something.
+    pub fn has_rights(&self) -> bool {
+        self.rules.has_allow_rule()
     }
 
     /// Returns the user as the document has it. That of another source has only its name.
@@ -410,7 +407,8 @@ mod tests {
         let (disk, [line, press, gate]) = (Disk::new(), ["line-7", "press", "gate"].map(CertificateName::dns));
         let certified =
             |name: &str, of: &CertificateName| user(name, Verifier::of_certificate(of.as_str().as_bytes()), "a");
-        let users = vec![certified("line-7", &line), certified("press-1", &press), certified("press-2", &press)];
+        let mut users = vec![certified("line-7", &line), certified("press-1", &press), certified("press-2", &press)];
+        users.insert(0, User::anonymous(vec![]));
         let access = disk.open_with(true);
         apply(&access, &document(1, users)).await;
         let enter = async |username: Option<&str>, password: Option<&[u8]>, names: &[CertificateName]| {

@@ -93,6 +93,10 @@ impl Filters {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.requested.is_empty()
+    }
+
     pub(super) fn to_vec(&self) -> Vec<(MqttStr, QoS)> {
         self.requested.iter().map(|(filter, requested)| (filter.clone(), requested.qos)).collect()
     }

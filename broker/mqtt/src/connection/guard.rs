@@ -132,6 +132,9 @@ pub trait Principal: Send + Sync + 'static {
     /// Returns whether the user is in the access document, so that every node has its rules.
     fn is_in_document(&self) -> bool;
 
+    /// Returns whether any rule of the user allows something.
+    fn has_rights(&self) -> bool;
+
     /// Returns an estimate of the bytes that only this login holds, such as the rules of its token. It is called in each turn of the
     /// connection, so it must be cheap.
     fn own_bytes(&self) -> usize;

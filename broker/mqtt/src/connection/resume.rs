@@ -16,7 +16,7 @@ use super::guard::Guard;
 use super::open::TURN;
 use super::outbound::unsent;
 use super::owned::Owned;
-use super::rules::is_allowed;
+use super::rules::{check_source, is_allowed};
 use crate::events;
 use crate::session::{Ended, Session as _, Sessions};
 
@@ -37,7 +37,7 @@ impl<N: Sessions, G: Guard> Resumed<'_, N, G> {
     /// the connection takes the newest rules first.
     ///
     /// # Errors
-    /// Ends the use of the session and returns an explanation, if the rules deny a filter and may be outdated.
+    /// Ends the use of the session and returns an explanation, if the rules deny a filter and may be outdated or incomplete.
     pub(super) async fn check(
         &self,
         session: Owned<N::Session>,
@@ -57,14 +57,17 @@ impl<N: Sessions, G: Guard> Resumed<'_, N, G> {
         Ok((session, true))
     }
 
-    /// Brings cached rules up to date. Returns why the rules may be outdated nevertheless.
+    /// Brings cached rules up to date. Returns why the rules may be wrong nevertheless.
     async fn doubt_about_rules(&self, revision: &watch::Receiver<u64>) -> Option<&'static str> {
         let highest = self.context.sessions.highest_access_revision().await;
         if highest > *revision.borrow() {
             return Some("the rules deny a subscription of the session, and another node has newer rules");
         }
-        let is_reloaded = self.context.guard.reload(self.user, self.client_id, self.peer).await;
-        (!is_reloaded).then_some("the rules deny a subscription of the session, and their database does not answer")
+        if !self.context.guard.reload(self.user, self.client_id, self.peer).await {
+            return Some("the rules deny a subscription of the session, and their database does not answer");
+        }
+        // If the reload has found rights, the next CONNECT has them.
+        check_source(self.user).err()
     }
 
     async fn has_denied_filter(&self) -> bool {

@@ -40,6 +40,17 @@ pub(super) fn is_allowed(user: &impl Principal, client_id: &str, filter: &MqttSt
         || (limits.grants_in_part && user.may_subscribe_in_part(client_id, filter, qos))
 }
 
+/// Checks that the rules of a user may remove its subscriptions (docs/adr/0098-answers-without-rights.md).
+///
+/// # Errors
+/// Returns an explanation if the user is not in the access document and no rule allows it anything. That may be a fault of its source.
+pub(super) fn check_source(user: &impl Principal) -> Result<(), &'static str> {
+    if user.is_in_document() || user.has_rights() {
+        return Ok(());
+    }
+    Err("no rule allows the user anything; check its database, service or token, and the rules of its groups")
+}
+
 impl<N: Sessions, G: Guard> Connection<N, G> {
     /// Applies rules that have changed, and ends the connection of a client whose token has ended. It is called before any packet
     /// is handled, so a client that keeps its connection busy delays neither.
@@ -81,12 +92,16 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     ///
     /// # Errors
     /// Ends the connection if a message of a share waits for the unfinished check of the former rights. The new ones may allow
-    /// the share again, and no member would get that message.
+    /// the share again, and no member would get that message. Also ends it if it has subscriptions and [`check_source`] fails.
     pub(super) fn set_principal(&mut self, principal: Arc<G::Principal>) -> Result<(), Ending> {
         if !Arc::ptr_eq(&principal, &self.principal) {
             if self.checks.revocation.as_ref().is_some_and(|former| former.has_withheld_share) {
                 let detail = "the rules changed again while a message of a shared subscription was withheld";
                 return Err(Ending::told(Closed::Revoked, ReasonCode::AdministrativeAction, detail));
+            }
+            if !self.filters.is_empty() {
+                check_source(&*principal)
+                    .map_err(|detail| Ending::told(Closed::Revoked, ReasonCode::NotAuthorized, detail))?;
             }
             if principal.quotas() != self.principal.quotas() {
                 let seat = self.context.accounts.keep(&*principal, &self.client_id);

@@ -273,6 +273,18 @@ async fn anonymous_clients_have_the_rights_of_the_user_without_name() {
     assert!(strict.refresh(&principal, "c").is_none());
 }
 
+/// The operator leaves that user out while its rules are invalid. A client without rights would lose its subscriptions.
+#[tokio::test]
+async fn anonymous_clients_are_refused_while_the_document_lacks_the_user_without_name() {
+    let disk = Disk::new();
+    let access = disk.open_with(true);
+    apply(&access, &document(1, vec![user("", hmac("secret"), "public/#")])).await;
+    let principal = access.authenticate(None, None, "c", PEER, &[]).await.unwrap();
+    apply(&access, &ann(2)).await;
+    assert!(access.refresh(&principal, "c").is_none());
+    assert_eq!(access.authenticate(None, None, "c", PEER, &[]).await.unwrap_err(), Failure::BadCredentials);
+}
+
 #[tokio::test]
 async fn rights_follow_the_revision() {
     let disk = Disk::new();

@@ -141,6 +141,11 @@ impl Rules {
         self.all().next().is_none()
     }
 
+    /// Returns whether there is a rule with [`Effect::Allow`]. Without one, everything is denied.
+    pub fn has_allow_rule(&self) -> bool {
+        self.all().any(|rule| rule.effect == Effect::Allow)
+    }
+
     /// Returns an estimate of the bytes that the rules take on the heap. Those of joined parts do not count.
     pub fn bytes(&self) -> usize {
         let of_rule = |rule: &Rule| {

@@ -382,6 +382,10 @@ impl Principal for User {
         self.name != "of-sql"
     }
 
+    fn has_rights(&self) -> bool {
+        !self.denied.iter().any(|denied| denied == "everything")
+    }
+
     fn own_bytes(&self) -> usize {
         if self.name == "of-token" { 50_000 } else { 0 }
     }

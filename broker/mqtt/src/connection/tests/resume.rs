@@ -56,3 +56,30 @@ async fn only_the_rules_that_were_read_again_remove_subscriptions() {
     client.ping().await;
     assert_eq!(bench.fake.calls(), [Call::Unsubscribe(vec![text("denied")])]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_source_that_allows_nothing_refuses_the_client_and_leaves_its_session() {
+    let bench = bench_with(&["denied"], 1);
+    bench.rules.deny("everything");
+    assert_eq!(bench.try_connect(resume("of-sql", "c")).await.1.reason, ReasonCode::ServerUnavailable);
+    assert_eq!(bench.fake.calls(), [Call::End(Ended { drop_will: true, expiry: None })]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_source_that_no_longer_allows_anything_ends_the_connection_and_removes_no_subscription() {
+    let bench = bench_with(&["a"], 1);
+    let mut client = bench.connect_with(resume("of-sql", "c")).await;
+    client.ping().await;
+    bench.rules.deny("everything");
+    bench.rules.deny("a");
+    client.expect_end(ReasonCode::NotAuthorized).await;
+    assert!(matches!(bench.fake.calls()[..], [Call::End(_)]), "{:?}", bench.fake.calls());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_document_that_allows_nothing_removes_the_subscriptions() {
+    let bench = bench_with(&["denied"], 1);
+    bench.rules.deny("everything");
+    bench.connect_with(resume("ann", "c")).await.ping().await;
+    assert_eq!(bench.fake.calls(), [Call::Unsubscribe(vec![text("denied")])]);
+}

@@ -246,3 +246,25 @@ async fn a_session_loses_no_subscription_to_outdated_rules_in_the_cache() -> Res
     assert_eq!(client.message(WITHIN).await?, Some(("new/1".into(), "queued".into())));
     local.stop().await
 }
+
+/// A job that copies the rules deletes all rows first, and uses no transaction.
+#[tokio::test]
+async fn a_session_loses_no_subscription_and_no_message_while_the_table_of_rules_is_empty() -> Result<()> {
+    let (folder, port) = (folder().await?, free_port()?);
+    let server = Server::create(Kind::PostgreSql, folder.path(), port).await?;
+    server.run(EMQX_5).await?;
+    let file = manifest(&folder, port, "5s", POSTGRESQL)?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    let options = Options { clean_start: false, ..ann("c1") };
+    let (mut client, _) = Client::admitted(&local.address(0), &options).await?;
+    assert_eq!(client.subscribe("plant/ann/jobs").await?, ReasonCode::GrantedQos1);
+    server.run("create table saved as table mqtt_acl; delete from mqtt_acl").await?;
+    assert_eq!(client.closed(WITHIN).await?, Some(ReasonCode::NotAuthorized));
+    assert_eq!(Client::open(&local.address(0), &options).await?.1.reason, ReasonCode::ServerUnavailable);
+    server.run("insert into mqtt_acl table saved").await?;
+    let (mut publisher, _) = Client::admitted(&local.address(0), &ann("c2")).await?;
+    assert_eq!(publisher.publish("plant/ann/jobs", "queued").await?, ReasonCode::Success);
+    let (mut client, _) = Client::admitted(&local.address(0), &options).await?;
+    assert_eq!(client.message(WITHIN).await?, Some(("plant/ann/jobs".into(), "queued".into())));
+    local.stop().await
+}
