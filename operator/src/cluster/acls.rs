@@ -1,6 +1,6 @@
 //! The `MqttAcl`s of a cluster: reads them, and builds their status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_crds::condition::{OF_ACL, READY, reason};
@@ -19,6 +19,8 @@ pub struct Acls {
     pub objects: Vec<MqttAcl>,
     /// Those that cannot be parsed, for example because a later version of the operator accepted them.
     pub unreadable: Vec<Arc<RuleSet>>,
+    /// Uid and generation of all of them.
+    pub(super) versions: BTreeSet<Version>,
 }
 
 /// Reads the `MqttAcl`s of cluster `name`.
@@ -41,6 +43,7 @@ impl Acls {
             return;
         }
         object.metadata.managed_fields = None;
+        self.versions.insert((object.uid(), object.metadata.generation));
         let name = object.name_any();
         let subjects = object.data.pointer("/spec/subjects").cloned();
         match object.try_parse::<MqttAcl>() {
@@ -54,12 +57,13 @@ impl Acls {
     }
 }
 
-/// The revision since which the present rules of each `MqttAcl` are in the document, by name.
+/// The revision since which the present rules of each `MqttAcl` are in the document, by name. It has no version while its rules are not in
+/// the document for all its users.
 #[derive(Debug, Default)]
 pub(crate) struct Since(BTreeMap<String, (Option<Version>, u64)>);
 
-/// Uid and generation of an object whose rules are in the document for all its users.
-type Version = (Option<String>, Option<i64>);
+/// Uid and generation of an object.
+pub(super) type Version = (Option<String>, Option<i64>);
 
 impl Since {
     /// Notes that these are the `MqttAcl`s at this revision, with their outcomes by name.

@@ -170,7 +170,7 @@ mod tests {
         let subjects = "subjects: {userSelector: {matchLabels: {tier: edge}}}";
         let mut edge = acl("edge", &format!("{subjects}, rules: [{{allow: [Publish], topics: [a]}}]"));
         let mut of = |acls: &[MqttAcl]| {
-            let acls = Acls { objects: acls.to_vec(), unreadable: vec![] };
+            let acls = Acls { objects: acls.to_vec(), ..Acls::default() };
             all.of(&users, &BTreeMap::new(), &acls).0
         };
         let is_kept = |one: &[Arc<Candidate>], other: &[Arc<Candidate>]| {

@@ -6,11 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use covey_contract::names;
 use covey_crds::{MqttCluster, MqttUser};
-use futures::future::try_join;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret, Service};
 use kube::api::ListParams;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt as _};
 
 use super::acls::{self, Acls};
 use super::build;
@@ -19,6 +18,9 @@ use super::user_objects::{self, UserObjects};
 use crate::access::Candidate;
 use crate::context::Context;
 use crate::user_changes::{Changed, UserObject};
+
+/// Most reads of the users in one pass. `MqttAcl`s that keep changing must not hold up a revocation.
+const USER_READS: usize = 3;
 
 /// The inputs of one pass.
 #[derive(Debug)]
@@ -108,10 +110,9 @@ pub(crate) async fn dereference(
     let has_no_secret = |changed: &Changed| changed.keys().all(|object| matches!(object, UserObject::User(_)));
     let known_parts =
         known.as_ref().filter(|(_, changed)| has_no_secret(changed)).map(|(known, _)| known.access_parts.clone());
-    let known = known.map(|(known, changed)| (known.into(), changed));
     let (users, access_parts, access_secret, peer_ca, peer_tls, stateful_set, client_service, authority, pods, claims) =
         tokio::try_join!(
-            try_join(user_objects::read(context, &cluster, known), acls::read(client, namespace, name)),
+            users_and_acls(context, &cluster, known),
             access_parts(&secrets, name, known_parts),
             secrets.get_opt(&children.access_secret),
             secrets.get_opt(&children.peer_ca),
@@ -144,6 +145,31 @@ pub(crate) async fn dereference(
         proxies,
         claims: claims.items,
     }))
+}
+
+/// Reads users and `MqttAcl`s that belong together: if an `MqttAcl` has changed meanwhile, all users are listed again.
+/// A right that moves from one kind to the other would otherwise be missing for a moment, and brokers would remove its subscriptions.
+async fn users_and_acls(
+    context: &Context,
+    cluster: &MqttCluster,
+    known: Option<(Inputs, Changed)>,
+) -> Result<(UserObjects, Acls), kube::Error> {
+    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+    let read_acls = || acls::read(&context.client, &namespace, &name);
+    let (mut before, mut known) = match known {
+        Some((mut inputs, changed)) => (std::mem::take(&mut inputs.acls), Some((inputs.into(), changed))),
+        None => (read_acls().await?, None),
+    };
+    let mut reads = 0;
+    loop {
+        let users = user_objects::read(context, cluster, known.take()).await?;
+        let after = read_acls().await?;
+        reads += 1;
+        if after.versions == before.versions || reads == USER_READS {
+            return Ok((users, after));
+        }
+        before = after;
+    }
 }
 
 /// Lists the Secrets with parts of the access document unless they are `known`: for that the API server goes through the

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::Response;
+use covey_crds::MqttAcl;
 use covey_operator::{Options, run_with};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
@@ -98,4 +99,43 @@ async fn a_user_that_is_created_again_does_not_get_a_password_that_was_deleted_m
     create_user(client, "ann", spec).await;
     until("the new status", has_status).await;
     assert!(document(client).await.user("ann").is_none());
+}
+
+/// Without the right, brokers would remove the subscriptions that need it.
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_right_that_moves_from_an_acl_to_its_user_is_never_missing_although_the_watch_of_users_is_late() {
+    let server = started().await;
+    let (client, rules) = (&server.client, json!([{"allow": ["Subscribe"], "topics": ["jobs"]}]));
+    let acls = Api::<MqttAcl>::namespaced(client.clone(), "default");
+    let acl = json!({"apiVersion": "covey.io/v1alpha1", "kind": "MqttAcl", "metadata": {"name": "common"},
+        "spec": {"clusterRef": {"name": "prod"}, "subjects": {"userSelector": {}}, "rules": rules}});
+    create_cluster(client, json!({"replicas": 1})).await;
+    acls.patch("common", &PatchParams::apply("test"), &Patch::Apply(acl)).await.unwrap();
+    create_user(client, "ann", json!({"authentication": {"password": {"generate": true}}})).await;
+    let late = through(client.clone(), |client, request| async move {
+        let uri = request.uri().to_string();
+        if uri.contains("watch=true") && uri.contains("mqttusers") {
+            std::future::pending::<()>().await;
+        }
+        client.send(request).await
+    });
+    let shutdown = CancellationToken::new();
+    let options = Options { http: "127.0.0.1:0".parse().unwrap(), ..Options::default() };
+    let operator = tokio::spawn(run_with(late, options, shutdown.clone()));
+    until("the first pass", async || clusters(client).get("prod").await.unwrap().status.is_some()).await;
+    until("the user", async || document(client).await.user("ann").is_some()).await;
+    let before = document(client).await.revision;
+
+    users(client).patch("ann", &PatchParams::default(), &Patch::Merge(json!({"spec": {"acl": rules}}))).await.unwrap();
+    acls.delete("common", &DeleteParams::default()).await.unwrap();
+    let has_moved = async || {
+        let document = document(client).await;
+        let ann = document.user("ann").unwrap();
+        assert!(!ann.rules.is_empty(), "revision {} lacks the right", document.revision);
+        document.revision > before
+    };
+    until("the next revision", has_moved).await;
+    shutdown.cancel();
+    operator.await.unwrap().unwrap();
 }
