@@ -180,14 +180,11 @@ fn params(common_name: &str, now: Timestamp, validity: Span) -> Result<Certifica
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common_name);
     params.distinguished_name = name;
-    let today = now.to_zoned(TimeZone::UTC);
-    // Valid from the day before, because the clocks of machines differ.
-    let (first, last) = (today.checked_sub(Span::new().days(1))?, today.checked_add(validity)?);
-    let midnight = |date: &jiff::Zoned| {
-        rcgen::date_time_ymd(i32::from(date.year()), date.month().unsigned_abs(), date.day().unsigned_abs())
-    };
-    params.not_before = midnight(&first);
-    params.not_after = midnight(&last);
+    // Not from `now`: if this machine's clock is ahead, the brokers would refuse each other until that date, also after its correction.
+    params.not_before = rcgen::date_time_ymd(2000, 1, 1);
+    let last = now.to_zoned(TimeZone::UTC).checked_add(validity)?;
+    params.not_after =
+        rcgen::date_time_ymd(i32::from(last.year()), last.month().unsigned_abs(), last.day().unsigned_abs());
     Ok(params)
 }
 
@@ -230,6 +227,14 @@ mod tests {
         assert!(has_uri(&operator, "covey://u-1/operator") && !has_uri(&operator, "covey://u-1/broker"));
         assert!(!has_uri(&broker, "covey://u-2/broker"));
         assert!(!has_uri(b"nonsense", "covey://u-1/broker"));
+    }
+
+    #[test]
+    fn a_certificate_from_a_clock_that_is_ahead_is_valid_at_once() {
+        let ahead = Timestamp::from_second(now().as_second() + 400 * 86_400).unwrap();
+        let authority = Authority::generate("u-1", ahead).unwrap();
+        let begin = parse(&der(&authority.certificate).unwrap()).unwrap().validity().not_before;
+        assert!(begin.timestamp() <= now().as_second(), "{begin}");
     }
 
     #[test]
