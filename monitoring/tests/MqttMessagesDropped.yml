@@ -26,3 +26,16 @@ tests:
     eval_time: 6m
     exp_samples:
     - {labels: '{alertname="MqttMessagesDropped",severity="warning",namespace="iot",mqtt_cluster="prod",reason="publish_queue_full"}', value: 1}
+# One acknowledged message is too large for its subscriber.
+- interval: 30s
+  input_series:
+  - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
+  - {series: 'mqtt_broker_messages_dropped_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",qos="1",reason="too_large"}', values: '0 0 1x40'}
+  promql_expr_test:
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 6m
+    exp_samples:
+    - {labels: '{alertname="MqttMessagesDropped",severity="warning",namespace="iot",mqtt_cluster="prod",reason="too_large"}', value: 1}
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 12m
+    exp_samples: []

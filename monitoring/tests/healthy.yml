@@ -18,6 +18,7 @@ tests:
   - {series: 'mqtt_broker_session_memory_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",kind="queues"}', values: '300x480'}
   - {series: 'mqtt_broker_session_memory_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",kind="queues"}', values: '1000x480'}
   - {series: 'mqtt_broker_slow_consumers{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '0x480'}
+  - {series: 'mqtt_broker_acl_subscriptions_revoked_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_unusable{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",listener="mqtts"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_expiry_timestamp_seconds{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",listener="peer"}', values: '31536000x480'}
   - {series: 'mqtt_broker_cluster_members_alive{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '3x480'}
@@ -109,6 +110,7 @@ tests:
   - {series: 'mqtt_broker_session_memory_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",kind="queues"}', values: '300x480'}
   - {series: 'mqtt_broker_session_memory_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",kind="queues"}', values: '1000x480'}
   - {series: 'mqtt_broker_slow_consumers{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '0x480'}
+  - {series: 'mqtt_broker_acl_subscriptions_revoked_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_expiry_timestamp_seconds{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",listener="peer"}', values: '31536000x480'}
   - {series: 'mqtt_broker_cluster_members_alive{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '3x480'}
   - {series: 'process_cpu_seconds_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '0+30x480'}
@@ -198,6 +200,7 @@ tests:
   - {series: 'mqtt_broker_session_memory_bytes{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",kind="queues"}', values: '300x480'}
   - {series: 'mqtt_broker_session_memory_bytes_limit{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",kind="queues"}', values: '1000x480'}
   - {series: 'mqtt_broker_slow_consumers{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '0x480'}
+  - {series: 'mqtt_broker_acl_subscriptions_revoked_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '0x480'}
   - {series: 'mqtt_broker_tls_certificate_expiry_timestamp_seconds{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",listener="peer"}', values: '31536000x480'}
   - {series: 'mqtt_broker_cluster_members_alive{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '3x480'}
   - {series: 'process_cpu_seconds_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '0+30x480'}

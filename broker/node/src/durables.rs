@@ -23,7 +23,7 @@ pub struct Durables {
     pub online: usize,
     /// Sessions without a connection.
     pub offline: usize,
-    /// Sessions with a connection whose oldest message has waited for more than 30 seconds.
+    /// Sessions with a connection, and shared subscriptions, whose oldest message has waited for more than 30 seconds.
     pub slow: usize,
     /// Subscriptions.
     pub subscriptions: usize,
@@ -75,6 +75,8 @@ impl Durables {
             if let Some(session) = state.session(*id).filter(|session| session.profile.durable) {
                 self.add(session, old);
             } else if let Some(share) = state.share(*id) {
+                // Also without a connected member: the state does not know that, and nobody takes the messages either.
+                self.slow += usize::from(has_old_message(&share.inbox, old));
                 self.add_inbox(&share.inbox, share.limits());
             }
         }
@@ -86,8 +88,7 @@ impl Durables {
         let (profile, inbox) = (&session.profile, &session.inbox);
         if profile.holder.is_some() {
             self.online += 1;
-            let oldest = inbox.from(inbox.head()).next().map(|(_, slot)| slot.body);
-            self.slow += usize::from(oldest.is_some_and(|oldest| Some(oldest) <= old));
+            self.slow += usize::from(has_old_message(inbox, old));
         } else {
             self.offline += 1;
         }
@@ -104,4 +105,9 @@ impl Durables {
         let bytes = inbox.bytes() as f64 / limits.bytes.max(1) as f64;
         self.fill_ratio_max = self.fill_ratio_max.max(messages).max(bytes);
     }
+}
+
+/// Returns whether the inbox has a message that is not newer than `old`.
+fn has_old_message(inbox: &Inbox, old: Option<u64>) -> bool {
+    inbox.from(inbox.head()).next().is_some_and(|(_, slot)| Some(slot.body) <= old)
 }

@@ -267,7 +267,7 @@ impl Subscribers {
                 .float("session_queue_fill_ratio_max", "Fill ratio of the fullest session queue; 1 is full.")?,
             slow: make.gauge(
                 "slow_consumers",
-                "Number of connected clients whose oldest queued message has waited for more than 30 seconds.",
+                "Number of connected clients and shared subscriptions whose oldest message has waited over 30 seconds.",
             )?,
         })
     }

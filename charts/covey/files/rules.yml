@@ -268,7 +268,9 @@ groups:
   - alert: MqttMessagesDropped
     expr: >-
       sum by (namespace, mqtt_cluster, reason)
-      (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full|no_room"}[5m])) > {raise}
+      (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full|no_room"}[5m])) > {raise} or
+      sum by (namespace, mqtt_cluster, reason)
+      (rate(mqtt_broker_messages_dropped_total{qos=~"1|2",reason="too_large"}[10m])) > 0
     for: 5m
     labels:
       kubernetes_operator_part_of: covey
@@ -278,7 +280,7 @@ groups:
       dashboard_url: >-
         /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
         $labels.mqtt_cluster }}
-      description: "{{ $value | humanize }} messages a second are dropped for {{ $labels.reason }}; {raise} are allowed."
+      description: "{{ $value | humanize }} messages a second are dropped for {{ $labels.reason }}; {raise} are allowed. For too_large, one message of QoS 1 or 2 is enough."
       runbook_url: https://github.com/covey-io/covey/blob/main/docs/runbook/MqttMessagesDropped.md
       summary: "{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} drops messages ({{ $labels.reason }})"
     threshold: 0.1
@@ -310,7 +312,7 @@ groups:
       dashboard_url: >-
         /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
         $labels.mqtt_cluster }}
-      description: "{{ $value }} connected clients have left a message unacknowledged for more than 30 seconds; {raise} are normal."
+      description: "{{ $value }} connected clients or shared subscriptions have left a message unacknowledged for more than 30 seconds; {raise} are normal."
       runbook_url: https://github.com/covey-io/covey/blob/main/docs/runbook/MqttSlowConsumers.md
       summary: "{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} has slow consumers"
     threshold: 0.0
@@ -581,6 +583,28 @@ groups:
         Clients of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} try what they may
         not ({{ $labels.action }})
     threshold: 1.0
+  - alert: MqttSubscriptionsRevoked
+    expr: >-
+      sum by (namespace, mqtt_cluster)
+      (increase(mqtt_broker_acl_subscriptions_revoked_total[5m])) > {raise}
+    for: 0s
+    labels:
+      kubernetes_operator_part_of: covey
+      operator_health_impact: none
+      severity: warning
+    annotations:
+      dashboard_url: >-
+        /d/covey-cluster-overview?var-namespace={{ $labels.namespace }}&var-cluster={{
+        $labels.mqtt_cluster }}
+      description: >-
+        About {{ $value | humanize }} subscriptions were removed in 5 minutes, and
+        their clients were not told; {raise} are allowed.
+      runbook_url: >-
+        https://github.com/covey-io/covey/blob/main/docs/runbook/MqttSubscriptionsRevoked.md
+      summary: >-
+        The access rules of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} have
+        removed subscriptions
+    threshold: 0.0
   - alert: MqttAclNotSynced
     expr: >-
       max by (namespace, mqtt_cluster) (mqtt_operator_acl_revision) != on (namespace,

@@ -112,6 +112,8 @@ pub enum Builtin {
     ShardUnreachable,
     /// Full queues did not take messages.
     MessagesMissed,
+    /// The access rules have removed subscriptions.
+    SubscriptionsRevoked,
     /// A broker enforces another access revision than the current one.
     AclNotSynced,
     /// A broker refused an access document.
@@ -127,7 +129,9 @@ pub enum Builtin {
 impl Builtin {
     fn is_comparison(self) -> bool {
         match self {
-            Self::CpuHigh | Self::MemoryHigh | Self::StorageLow | Self::MessagesMissed => true,
+            Self::CpuHigh | Self::MemoryHigh | Self::StorageLow | Self::MessagesMissed | Self::SubscriptionsRevoked => {
+                true
+            }
             Self::ClusterOffline
             | Self::ClusterDegraded
             | Self::BrokerDown

@@ -418,11 +418,14 @@ alerts:
   expr: >-
     sum by (namespace, mqtt_cluster, reason)
     (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full|no_room"}[5m])) > {raise}
+    or sum by (namespace, mqtt_cluster, reason)
+    (rate(mqtt_broker_messages_dropped_total{qos=~"1|2",reason="too_large"}[10m])) > 0
   summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} drops messages ({{ $labels.reason }})'
-  description: '{{ $value | humanize }} messages a second are dropped for {{ $labels.reason }}; {raise} are allowed.'
+  description: '{{ $value | humanize }} messages a second are dropped for {{ $labels.reason }}; {raise} are allowed. For too_large, one message of QoS 1 or 2 is enough.'
   meaning: >-
     Messages are dropped continuously, because a subscriber reads QoS 0 too slowly or accepts only smaller packets, or because
-    the brokers do not keep up with the publishers or have no room for retained messages.
+    the brokers do not keep up with the publishers or have no room for retained messages. A single message of QoS 1 or 2 that is too
+    large for its subscriber raises the alert too, because its publisher has got an acknowledgement.
   steps:
   - panel "Dropped by reason" shows the reason
   - qos0_slow means that subscribers read QoS 0 too slowly; too_large means that a message is larger than the Maximum Packet Size of its subscriber
@@ -433,7 +436,7 @@ alerts:
   clients: >-
     Subscribers at QoS 0 miss messages (qos0_slow, publish_queue_full, no_room). A subscriber whose Maximum Packet Size is too
     small does not get the large messages (too_large), at any QoS.
-  resolved: The panel "Dropped by reason" shows no such drops for 5 minutes.
+  resolved: The panel "Dropped by reason" shows no such drops for 10 minutes.
   panels: [Dropped by reason, Publishes sent]
 - name: MqttPublishStalled
   group: messages
@@ -462,12 +465,14 @@ alerts:
   threshold: {raise: 0}
   expr: sum by (namespace, mqtt_cluster) (mqtt_broker_slow_consumers) > {raise}
   summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} has slow consumers'
-  description: '{{ $value }} connected clients have left a message unacknowledged for more than 30 seconds; {raise} are normal.'
+  description: '{{ $value }} connected clients or shared subscriptions have left a message unacknowledged for more than 30 seconds; {raise} are normal.'
   meaning: >-
     For 10 minutes there have been clients with a durable session that are connected and read more slowly than others
-    publish for them, or do not acknowledge. Their queues grow until they are full.
+    publish for them, or do not acknowledge. A shared subscription counts too, also while none of its members is connected.
+    Their queues grow until they are full.
   steps:
   - panel "Fullest session queue"; no log line and no metric names the client
+  - if no member of a shared subscription is connected, start one
   - find out what the client waits for, or add clients with the same shared subscription (`$share/<name>/<filter>`)
   avoid: Do not raise queue limits first; that only delays the overflow.
   clients: >-
@@ -782,6 +787,31 @@ alerts:
     mqtt_broker_acl_denied_total grows by at most {raise} a second. The panel "Access decisions" can show more, because it includes
     filters that are granted in part.
   panels: [Access decisions]
+- name: MqttSubscriptionsRevoked
+  group: clients
+  severity: warning
+  for: 0s
+  threshold: {raise: 0}
+  expr: >-
+    sum by (namespace, mqtt_cluster)
+    (increase(mqtt_broker_acl_subscriptions_revoked_total[5m])) > {raise}
+  builtin: subscriptions_revoked
+  summary: The access rules of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} have removed subscriptions
+  description: About {{ $value | humanize }} subscriptions were removed in 5 minutes, and their clients were not told; {raise} are allowed.
+  meaning: >-
+    The rules no longer allow subscriptions that clients had made, so the brokers have removed them. If you have taken
+    that right away on purpose, nothing is to be done. Otherwise a client is connected and waits for messages that do not come.
+  steps:
+  - kubectl -n NAMESPACE logs -l covey.io/cluster=CLUSTER --since=1h --tail=-1 --prefix | grep 'subscriptions revoked'; each line names the client id and one of its filters
+  - the command [covey can-i](../access.md#why-is-this-client-refused) names the rule that decides now
+  - correct the MqttUser, the MqttAcl, the database or the token
+  - restart each of these clients, so that it subscribes again; one that relies on Session Present needs a Clean Start
+  avoid: Do not stop after the correction of the rules. That brings no subscription back.
+  clients: >-
+    They stay connected, and get no messages of these subscriptions. What was queued for them and is now denied is dropped.
+  resolved: >-
+    The clients have subscribed again. The alert clears 5 minutes after the last removal, also if they have not.
+  panels: [Dropped by reason]
 - name: MqttAclNotSynced
   group: clients
   severity: critical

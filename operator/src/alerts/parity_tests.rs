@@ -114,15 +114,13 @@ fn availability() -> Vec<Scenario> {
 
 fn messages_and_access() -> Vec<Scenario> {
     let loss = r#"mqtt_broker_messages_dropped_total{qos="1",reason="queue_full"}"#;
+    let increase = |alert, counter| Scenario {
+        is_windowed: true,
+        ..scenario(alert, 24, both(counter, &[(0, Some(0.0))], &[(0, Some(0.0)), (5, Some(2.0))]))
+    };
     vec![
-        Scenario {
-            is_windowed: true,
-            ..scenario(
-                "MqttSessionMissedMessages",
-                24,
-                both(loss, &[(0, Some(0.0))], &[(0, Some(0.0)), (5, Some(2.0))]),
-            )
-        },
+        increase("MqttSessionMissedMessages", loss),
+        increase("MqttSubscriptionsRevoked", "mqtt_broker_acl_subscriptions_revoked_total"),
         Scenario {
             revision: &[(0, Some(6.0)), (2, Some(7.0))],
             ..scenario(

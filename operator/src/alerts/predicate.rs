@@ -16,6 +16,7 @@ const FENCED: &str = "mqtt_broker_fenced";
 const RAFT_HAS_LEADER: &str = "mqtt_broker_raft_has_leader";
 const SHARDS_UNREACHABLE: &str = "mqtt_broker_shards_unreachable";
 const DROPPED: &str = "mqtt_broker_messages_dropped_total";
+const REVOKED: &str = "mqtt_broker_acl_subscriptions_revoked_total";
 const ACL_REVISION: &str = "mqtt_broker_acl_revision";
 const ACL_REJECTED: &str = "mqtt_broker_acl_rejected_revision";
 const CPU_SECONDS: &str = "process_cpu_seconds_total";
@@ -59,8 +60,10 @@ pub(super) type Readings = BTreeMap<Option<String>, Reading>;
 /// Adds the counters of this round to the history.
 pub(super) fn remember(history: &mut History, now: Timestamp, facts: &Facts) {
     for (pod, samples) in answered(facts) {
-        if let Some(value) = samples.value(CPU_SECONDS) {
-            history.observe(now, pod, CPU_SECONDS, value);
+        for counter in [CPU_SECONDS, REVOKED] {
+            if let Some(value) = samples.value(counter) {
+                history.observe(now, pod, counter, value);
+            }
         }
         let missed = samples
             .all(DROPPED)
@@ -79,7 +82,12 @@ pub(super) fn judge(builtin: Builtin, threshold: Option<Threshold>, facts: &Fact
         Builtin::ClusterOffline => cluster(cluster_offline(facts)),
         Builtin::ClusterDegraded => cluster(cluster_degraded(facts)),
         Builtin::RaftNoLeader => cluster(raft_no_leader(facts)),
-        Builtin::MessagesMissed => cluster(messages_missed(threshold, history)),
+        Builtin::MessagesMissed => cluster(increased(threshold, history.increase(MISSED), |count| {
+            format!("full queues missed {count} messages in 5 minutes")
+        })),
+        Builtin::SubscriptionsRevoked => cluster(increased(threshold, history.increase(REVOKED), |count| {
+            format!("the access rules removed {count} subscriptions in 5 minutes")
+        })),
         Builtin::BrokerDown => {
             facts.scrapes.iter().map(|(pod, scrape)| (Some(pod.clone()), broker_down(scrape.is_some()))).collect()
         }
@@ -153,11 +161,10 @@ fn raft_no_leader(facts: &Facts) -> Reading {
     when(!leaderless.is_empty(), || format!("no leader in group {}", leaderless.join(", ")))
 }
 
-fn messages_missed(threshold: Option<Threshold>, history: &History) -> Reading {
-    let (Some(Threshold { raise, .. }), Some(missed)) = (threshold, history.increase(MISSED)) else {
-        return Reading::Unknown;
-    };
-    when(missed > raise, || format!("full queues missed {missed} messages in 5 minutes"))
+/// Raised while the increase of a counter is above the threshold. `text` gets the increase.
+fn increased(threshold: Option<Threshold>, increase: Option<f64>, text: impl Fn(f64) -> String) -> Reading {
+    let (Some(Threshold { raise, .. }), Some(increase)) = (threshold, increase) else { return Reading::Unknown };
+    when(increase > raise, || text(increase))
 }
 
 fn acl_not_synced(wanted: Option<u64>, samples: &Samples) -> Reading {

@@ -1,13 +1,15 @@
 //! A node with many sessions: the numbers that it reports about them, and work that must not visit them all.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use covey_mqtt::session::{ConnectRequest, Ended, Session as _};
 use covey_node::DurableTotals;
 use futures::future::join_all;
+use tokio::time::interval;
 
 use crate::one_shard::{disconnect, publish, single_node_with, subscribe};
-use crate::test_cluster::{delivery, filter, message, request, until};
+use crate::test_cluster::{delivery, filter, message, request, until, within};
 
 #[tokio::test]
 async fn the_totals_of_many_sessions_are_read_in_steps_and_count_each_once() {
@@ -28,6 +30,24 @@ async fn the_totals_of_many_sessions_are_read_in_steps_and_count_each_once() {
     let all = steps.last().unwrap();
     assert_eq!((all.online, all.offline, all.subscriptions, all.queued), (1, 1200, 1201, 1201));
     assert_eq!(cluster.node(0).durable_sessions(), 1201);
+}
+
+#[tokio::test]
+async fn a_share_whose_member_acknowledges_nothing_becomes_a_slow_consumer() {
+    let cluster = single_node_with(|_| ()).await;
+    let mut worker = cluster.admitted(0, "worker").await;
+    subscribe(&worker.session, filter("$share/workers/jobs")).await;
+    publish(&worker.session, message("jobs", "x")).await;
+    delivery(&mut worker).await;
+    let (mut totals, mut ticks) = (DurableTotals::default(), interval(Duration::from_secs(1)));
+    let mut slow = || totals.steps(cluster.node(0)).last().unwrap_or_default().slow;
+    assert_eq!(slow(), 0);
+    within("the share is slow", async {
+        while slow() != 1 {
+            ticks.tick().await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]

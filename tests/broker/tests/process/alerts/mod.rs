@@ -68,6 +68,12 @@ const ELSEWHERE: &[(&str, &str, &str, &str)] = &[
         "users_of_emqx_4_in_mariadb_log_in_with_their_rules",
     ),
     (
+        "MqttSubscriptionsRevoked",
+        "the rules do not change",
+        "tests/broker/tests/process/tokens.rs",
+        "a_change_of_the_rules_of_a_group_reaches_a_connected_client",
+    ),
+    (
         "MqttTaskPanicked",
         "the program has no known fault to provoke",
         "broker/supervise/src/lib.rs",

@@ -1,0 +1,19 @@
+# The rules remove one subscription.
+rule_files: [../rules.yml]
+evaluation_interval: 30s
+tests:
+- interval: 30s
+  input_series:
+  - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
+  - {series: 'mqtt_broker_acl_subscriptions_revoked_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '0 0 1x30'}
+  promql_expr_test:
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 30s
+    exp_samples: []
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 1m
+    exp_samples:
+    - {labels: '{alertname="MqttSubscriptionsRevoked",severity="warning",namespace="iot",mqtt_cluster="prod"}', value: 1}
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 7m
+    exp_samples: []
