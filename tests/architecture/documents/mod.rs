@@ -17,11 +17,9 @@ use self::page::{Kind, Page, Piece};
 use super::{Result, root};
 
 /// Names that look like ours but are not, with their owner.
-const FOREIGN: [(&str, &str); 6] = [
+const FOREIGN: [(&str, &str); 4] = [
     ("OOMKilled", "a reason of the kubelet"),
     ("LimitNOFILE", "a setting of systemd"),
-    ("message_retransmit_timeout", "a setting of esp-mqtt"),
-    ("subscribe_many", "a method of rumqttc"),
     ("CleanStart", "a flag of CONNECT"),
     ("offline_qos1_message_survives_restart", "shows how tests are named"),
 ];
