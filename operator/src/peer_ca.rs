@@ -180,7 +180,7 @@ fn params(common_name: &str, now: Timestamp, validity: Span) -> Result<Certifica
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common_name);
     params.distinguished_name = name;
-    // Not from `now`: if this machine's clock is ahead, the brokers would refuse each other until that date, also after its correction.
+    // The start date is fixed. If it came from a clock that runs ahead, the brokers would reject the certificate until that date.
     params.not_before = rcgen::date_time_ymd(2000, 1, 1);
     let last = now.to_zoned(TimeZone::UTC).checked_add(validity)?;
     params.not_after =

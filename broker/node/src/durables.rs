@@ -75,7 +75,7 @@ impl Durables {
             if let Some(session) = state.session(*id).filter(|session| session.profile.durable) {
                 self.add(session, old);
             } else if let Some(share) = state.share(*id) {
-                // Also without a connected member: the state does not know that, and nobody takes the messages either.
+                // The shard state does not record which members are connected, so a share with only offline members counts too.
                 self.slow += usize::from(has_old_message(&share.inbox, old));
                 self.add_inbox(&share.inbox, share.limits());
             }

@@ -19,7 +19,7 @@ pub struct Acls {
     pub objects: Vec<MqttAcl>,
     /// Those that cannot be parsed, for example because a later version of the operator accepted them.
     pub unreadable: Vec<Arc<RuleSet>>,
-    /// Uid and generation of all of them.
+    /// Uid and generation of each `MqttAcl`, including the unreadable ones.
     pub(super) versions: BTreeSet<Version>,
 }
 
@@ -57,13 +57,13 @@ impl Acls {
     }
 }
 
-/// The revision since which the present rules of each `MqttAcl` are in the document, by name. It has no version while its rules are not in
-/// the document for all its users.
+/// The revision since which the present rules of each `MqttAcl` are in the document, by name. The version is `None` while the
+/// document lacks these rules for some of the selected users.
 #[derive(Debug, Default)]
 pub(crate) struct Since(BTreeMap<String, (Option<Version>, u64)>);
 
 /// Uid and generation of an object.
-pub(super) type Version = (Option<String>, Option<i64>);
+type Version = (Option<String>, Option<i64>);
 
 impl Since {
     /// Notes that these are the `MqttAcl`s at this revision, with their outcomes by name.

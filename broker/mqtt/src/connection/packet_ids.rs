@@ -1,8 +1,8 @@
 //! The packet identifiers that a client has in use for its publishes (MQTT 5, 2.2.1).
 //!
-//! [MQTT-2.2.1-3] requires an unused identifier for every new PUBLISH above QoS 0. Invariant: an identifier has at most one
-//! publish at a time, so the number of identifiers bounds what a client has unacknowledged. Those of SUBSCRIBE and UNSUBSCRIBE are
-//! not checked (docs/adr/0097-repeated-packet-ids.md).
+//! A client must use a free identifier for each new PUBLISH at QoS 1 or 2 ([MQTT-2.2.1-3]). The broker enforces this, so counting the
+//! identifiers in use also counts the client's unacknowledged publishes. It does not check the identifiers of SUBSCRIBE and
+//! UNSUBSCRIBE (docs/adr/0097-repeated-packet-ids.md).
 //!
 //! ```text
 //! PUBLISH qos 1: Published --PUBACK--> free

@@ -109,7 +109,7 @@ impl Sessions for NodeSessions {
         };
         match timeout_at(until.max(Instant::now() + BARRIER_TIMEOUT), is_ready).await {
             Ok(Ok(())) => {
-                // Only now, since the messages of a share would wait with a connection that does not deliver yet.
+                // Shares open last. Otherwise they would assign messages to a connection that cannot deliver them yet.
                 context.open_shares(&session.local);
                 return Ok(connected);
             }

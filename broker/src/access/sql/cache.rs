@@ -45,7 +45,7 @@ impl Key {
     }
 }
 
-/// What the database has answered about a client.
+/// The password hash and the rules that the database returned for one client.
 pub(super) struct Answer {
     pub(super) hash: Hash,
     pub(super) rules: Rules,
