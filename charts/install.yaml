@@ -1373,10 +1373,9 @@ spec:
                         Largest MQTT packet that a client may send to this port, from 1Ki to
                         mqtt.maxPacketSize, which is the default.
                       maxLength: 20
+                      minimum: 0.0
+                      pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                       x-kubernetes-int-or-string: true
-                      x-kubernetes-validations:
-                      - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                        rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                     name:
                       description: "Unique name of the port: at most 15 lower case letters, digits and single dashes."
                       maxLength: 15
@@ -1433,31 +1432,27 @@ spec:
                         bytesPerAddress:
                           description: "Bytes per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                           maxLength: 20
+                          minimum: 0.0
+                          pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                           x-kubernetes-int-or-string: true
-                          x-kubernetes-validations:
-                          - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                            rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                         bytesPerClient:
                           description: "Bytes per second that one client may send, at least 1Ki. A faster client is read more slowly and loses nothing. Default: any number."
                           maxLength: 20
+                          minimum: 0.0
+                          pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                           x-kubernetes-int-or-string: true
-                          x-kubernetes-validations:
-                          - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                            rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                         bytesPerListener:
                           description: "Bytes per second that all clients of one listener may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                           maxLength: 20
+                          minimum: 0.0
+                          pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                           x-kubernetes-int-or-string: true
-                          x-kubernetes-validations:
-                          - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                            rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                         bytesPerUser:
                           description: "Bytes per second that all clients of one user may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                           maxLength: 20
+                          minimum: 0.0
+                          pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                           x-kubernetes-int-or-string: true
-                          x-kubernetes-validations:
-                          - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                            rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                         connectionsPerAddress:
                           description: "New connections per second of one IPv4 address or one IPv6 network (/64), 1 to 100000. Each broker counts for itself, and closes further ones before TLS and CONNECT. Default: any number, because a gateway or a load balancer without the PROXY protocol has one address for all its clients."
                           maximum: 100000.0
@@ -1494,15 +1489,6 @@ spec:
                           minimum: 1.0
                           type: integer
                       type: object
-                      x-kubernetes-validations:
-                      - message: rates.bytesPerClient must be at least 1Ki
-                        rule: "!has(self.bytesPerClient) || !string(self.bytesPerClient).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerClient)).compareTo(quantity('1Ki')) >= 0"
-                      - message: rates.bytesPerUser must be at least 1Ki
-                        rule: "!has(self.bytesPerUser) || !string(self.bytesPerUser).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerUser)).compareTo(quantity('1Ki')) >= 0"
-                      - message: rates.bytesPerAddress must be at least 1Ki
-                        rule: "!has(self.bytesPerAddress) || !string(self.bytesPerAddress).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerAddress)).compareTo(quantity('1Ki')) >= 0"
-                      - message: rates.bytesPerListener must be at least 1Ki
-                        rule: "!has(self.bytesPerListener) || !string(self.bytesPerListener).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerListener)).compareTo(quantity('1Ki')) >= 0"
                     tls:
                       description: Certificates, for the protocols mqtts and wss.
                       properties:
@@ -1676,10 +1662,9 @@ spec:
                       Largest MQTT packet in bytes, 1Ki to 16Mi; default 256Ki. A larger one is
                       refused with 0x95.
                     maxLength: 20
+                    minimum: 0.0
+                    pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     x-kubernetes-int-or-string: true
-                    x-kubernetes-validations:
-                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   maxRetainedBytes:
                     default: 256Mi
                     description: >-
@@ -1687,10 +1672,9 @@ spec:
                       resources.limits.memory. Every node holds all in memory. Further ones are refused with
                       0x97.
                     maxLength: 20
+                    minimum: 0.0
+                    pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     x-kubernetes-int-or-string: true
-                    x-kubernetes-validations:
-                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   rates:
                     default: {}
                     description: "How fast clients may connect and publish. Long or frequent SUBSCRIBEs and other packets count too, as one message for each 32 bytes. A short SUBSCRIBE, the pings of a keep alive and awaited acknowledgements are free. Default: as fast as they can."
@@ -1698,31 +1682,27 @@ spec:
                       bytesPerAddress:
                         description: "Bytes per second that all clients of one IPv4 address or one IPv6 network (/64) may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                       bytesPerClient:
                         description: "Bytes per second that one client may send, at least 1Ki. A faster client is read more slowly and loses nothing. Default: any number."
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                       bytesPerListener:
                         description: "Bytes per second that all clients of one listener may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                       bytesPerUser:
                         description: "Bytes per second that all clients of one user may publish to one broker, at least 1Ki. Faster clients are read more slowly and lose nothing. Default: any number."
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                       connectionsPerAddress:
                         description: "New connections per second of one IPv4 address or one IPv6 network (/64), 1 to 100000. Each broker counts for itself, and closes further ones before TLS and CONNECT. Default: any number, because a gateway or a load balancer without the PROXY protocol has one address for all its clients."
                         maximum: 100000.0
@@ -1761,13 +1741,13 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: rates.bytesPerClient must be at least 1Ki
-                      rule: "!has(self.bytesPerClient) || !string(self.bytesPerClient).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerClient)).compareTo(quantity('1Ki')) >= 0"
+                      rule: "!has(self.bytesPerClient) || string(self.bytesPerClient).matches('[eE]') || !isQuantity(string(self.bytesPerClient)) || quantity(string(self.bytesPerClient)).compareTo(quantity('1Ki')) >= 0"
                     - message: rates.bytesPerUser must be at least 1Ki
-                      rule: "!has(self.bytesPerUser) || !string(self.bytesPerUser).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerUser)).compareTo(quantity('1Ki')) >= 0"
+                      rule: "!has(self.bytesPerUser) || string(self.bytesPerUser).matches('[eE]') || !isQuantity(string(self.bytesPerUser)) || quantity(string(self.bytesPerUser)).compareTo(quantity('1Ki')) >= 0"
                     - message: rates.bytesPerAddress must be at least 1Ki
-                      rule: "!has(self.bytesPerAddress) || !string(self.bytesPerAddress).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerAddress)).compareTo(quantity('1Ki')) >= 0"
+                      rule: "!has(self.bytesPerAddress) || string(self.bytesPerAddress).matches('[eE]') || !isQuantity(string(self.bytesPerAddress)) || quantity(string(self.bytesPerAddress)).compareTo(quantity('1Ki')) >= 0"
                     - message: rates.bytesPerListener must be at least 1Ki
-                      rule: "!has(self.bytesPerListener) || !string(self.bytesPerListener).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerListener)).compareTo(quantity('1Ki')) >= 0"
+                      rule: "!has(self.bytesPerListener) || string(self.bytesPerListener).matches('[eE]') || !isQuantity(string(self.bytesPerListener)) || quantity(string(self.bytesPerListener)).compareTo(quantity('1Ki')) >= 0"
                   receiveMaximum:
                     default: 64
                     description: >-
@@ -1795,9 +1775,9 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: mqtt.maxPacketSize must be between 1Ki and 16Mi
-                  rule: "!has(self.maxPacketSize) || !string(self.maxPacketSize).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.maxPacketSize)).compareTo(quantity('1Ki')) >= 0"
+                  rule: "!has(self.maxPacketSize) || string(self.maxPacketSize).matches('[eE]') || !isQuantity(string(self.maxPacketSize)) || quantity(string(self.maxPacketSize)).compareTo(quantity('1Ki')) >= 0"
                 - message: mqtt.maxPacketSize must be between 1Ki and 16Mi
-                  rule: "!string(self.maxPacketSize).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.maxPacketSize)).compareTo(quantity('16Mi')) <= 0"
+                  rule: "!has(self.maxPacketSize) || string(self.maxPacketSize).matches('[eE]') || !isQuantity(string(self.maxPacketSize)) || quantity(string(self.maxPacketSize)).compareTo(quantity('16Mi')) <= 0"
                 - message: mqtt.maxKeepAlive must be between 10s and 18h
                   rule: "!has(self.maxKeepAlive) || !self.maxKeepAlive.matches('^([0-9]+[hms])+$') || duration(self.maxKeepAlive) >= duration('10s') && duration(self.maxKeepAlive) <= duration('18h')"
               networkPolicy:
@@ -2122,18 +2102,16 @@ spec:
                           cpu:
                             description: "CPU cores, such as 500m or 2. Default: no limit."
                             maxLength: 20
+                            minimum: 0.0
+                            pattern: ^[0-9]+([.][0-9]+)?m?$
                             x-kubernetes-int-or-string: true
-                            x-kubernetes-validations:
-                            - message: must be a number of cores such as 500m or 2
-                              rule: string(self).matches('^[0-9]+([.][0-9]+)?m?$')
                           memory:
                             default: 1Gi
                             description: Bytes, such as 512Mi. Default 1Gi.
                             maxLength: 20
+                            minimum: 0.0
+                            pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                             x-kubernetes-int-or-string: true
-                            x-kubernetes-validations:
-                            - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                              rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                         type: object
                       requests:
                         default:
@@ -2144,34 +2122,32 @@ spec:
                           cpu:
                             description: CPU cores, such as 500m or 2.
                             maxLength: 20
+                            minimum: 0.0
+                            pattern: ^[0-9]+([.][0-9]+)?m?$
                             x-kubernetes-int-or-string: true
-                            x-kubernetes-validations:
-                            - message: must be a number of cores such as 500m or 2
-                              rule: string(self).matches('^[0-9]+([.][0-9]+)?m?$')
                           memory:
                             description: Bytes, such as 512Mi.
                             maxLength: 20
+                            minimum: 0.0
+                            pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                             x-kubernetes-int-or-string: true
-                            x-kubernetes-validations:
-                            - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                              rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                         type: object
                     type: object
                     x-kubernetes-validations:
                     - message: >-
                         resources.requests.memory must not exceed resources.limits.memory, which is 1Gi
                         unless you set it
-                      rule: "!has(self.requests.memory) || !has(self.limits.memory) || !string(self.requests.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || !string(self.limits.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.requests.memory)).compareTo(quantity(string(self.limits.memory))) <= 0"
+                      rule: "!has(self.requests.memory) || string(self.requests.memory).matches('[eE]') || !isQuantity(string(self.requests.memory)) || !has(self.limits.memory) || string(self.limits.memory).matches('[eE]') || !isQuantity(string(self.limits.memory)) || quantity(string(self.requests.memory)).compareTo(quantity(string(self.limits.memory))) <= 0"
                     - message: resources.requests.cpu must not exceed resources.limits.cpu
-                      rule: "!has(self.requests.cpu) || !has(self.limits.cpu) || !string(self.requests.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || !string(self.limits.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.requests.cpu)).compareTo(quantity(string(self.limits.cpu))) <= 0"
+                      rule: "!has(self.requests.cpu) || string(self.requests.cpu).matches('[eE]') || !isQuantity(string(self.requests.cpu)) || !has(self.limits.cpu) || string(self.limits.cpu).matches('[eE]') || !isQuantity(string(self.limits.cpu)) || quantity(string(self.requests.cpu)).compareTo(quantity(string(self.limits.cpu))) <= 0"
                     - message: resources.limits.memory must be at least 128Mi
-                      rule: "!has(self.limits.memory) || !string(self.limits.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.limits.memory)).compareTo(quantity('128Mi')) >= 0"
+                      rule: "!has(self.limits.memory) || string(self.limits.memory).matches('[eE]') || !isQuantity(string(self.limits.memory)) || quantity(string(self.limits.memory)).compareTo(quantity('128Mi')) >= 0"
                     - message: resources.requests.memory must be at least 1Mi
-                      rule: "!has(self.requests.memory) || !string(self.requests.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.requests.memory)).compareTo(quantity('1Mi')) >= 0"
+                      rule: "!has(self.requests.memory) || string(self.requests.memory).matches('[eE]') || !isQuantity(string(self.requests.memory)) || quantity(string(self.requests.memory)).compareTo(quantity('1Mi')) >= 0"
                     - message: resources.limits.cpu must be more than 0
-                      rule: "!has(self.limits.cpu) || !string(self.limits.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.limits.cpu)).compareTo(quantity('0')) > 0"
+                      rule: "!has(self.limits.cpu) || string(self.limits.cpu).matches('[eE]') || !isQuantity(string(self.limits.cpu)) || quantity(string(self.limits.cpu)).compareTo(quantity('0')) > 0"
                     - message: resources.requests.cpu must be more than 0
-                      rule: "!has(self.requests.cpu) || !string(self.requests.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.requests.cpu)).compareTo(quantity('0')) > 0"
+                      rule: "!has(self.requests.cpu) || string(self.requests.cpu).matches('[eE]') || !isQuantity(string(self.requests.cpu)) || quantity(string(self.requests.cpu)).compareTo(quantity('0')) > 0"
                   stickyByClientId:
                     description: "Names of listeners on which a client id always gets the same broker while that is ready. Their protocol is mqtt, or mqtts with terminateTls. Default: the broker with the fewest connections. A change disconnects nobody."
                     items:
@@ -2218,18 +2194,16 @@ spec:
                       cpu:
                         description: "CPU cores, such as 500m or 2. Default: no limit."
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+([.][0-9]+)?m?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of cores such as 500m or 2
-                          rule: string(self).matches('^[0-9]+([.][0-9]+)?m?$')
                       memory:
                         default: 1Gi
                         description: Bytes, such as 512Mi. Default 1Gi.
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                     type: object
                   requests:
                     default:
@@ -2240,34 +2214,32 @@ spec:
                       cpu:
                         description: CPU cores, such as 500m or 2.
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+([.][0-9]+)?m?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of cores such as 500m or 2
-                          rule: string(self).matches('^[0-9]+([.][0-9]+)?m?$')
                       memory:
                         description: Bytes, such as 512Mi.
                         maxLength: 20
+                        minimum: 0.0
+                        pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                         x-kubernetes-int-or-string: true
-                        x-kubernetes-validations:
-                        - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                          rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                     type: object
                 type: object
                 x-kubernetes-validations:
                 - message: >-
                     resources.requests.memory must not exceed resources.limits.memory, which is 1Gi
                     unless you set it
-                  rule: "!has(self.requests.memory) || !has(self.limits.memory) || !string(self.requests.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || !string(self.limits.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.requests.memory)).compareTo(quantity(string(self.limits.memory))) <= 0"
+                  rule: "!has(self.requests.memory) || string(self.requests.memory).matches('[eE]') || !isQuantity(string(self.requests.memory)) || !has(self.limits.memory) || string(self.limits.memory).matches('[eE]') || !isQuantity(string(self.limits.memory)) || quantity(string(self.requests.memory)).compareTo(quantity(string(self.limits.memory))) <= 0"
                 - message: resources.requests.cpu must not exceed resources.limits.cpu
-                  rule: "!has(self.requests.cpu) || !has(self.limits.cpu) || !string(self.requests.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || !string(self.limits.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.requests.cpu)).compareTo(quantity(string(self.limits.cpu))) <= 0"
+                  rule: "!has(self.requests.cpu) || string(self.requests.cpu).matches('[eE]') || !isQuantity(string(self.requests.cpu)) || !has(self.limits.cpu) || string(self.limits.cpu).matches('[eE]') || !isQuantity(string(self.limits.cpu)) || quantity(string(self.requests.cpu)).compareTo(quantity(string(self.limits.cpu))) <= 0"
                 - message: resources.limits.memory must be at least 128Mi
-                  rule: "!has(self.limits.memory) || !string(self.limits.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.limits.memory)).compareTo(quantity('128Mi')) >= 0"
+                  rule: "!has(self.limits.memory) || string(self.limits.memory).matches('[eE]') || !isQuantity(string(self.limits.memory)) || quantity(string(self.limits.memory)).compareTo(quantity('128Mi')) >= 0"
                 - message: resources.requests.memory must be at least 1Mi
-                  rule: "!has(self.requests.memory) || !string(self.requests.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.requests.memory)).compareTo(quantity('1Mi')) >= 0"
+                  rule: "!has(self.requests.memory) || string(self.requests.memory).matches('[eE]') || !isQuantity(string(self.requests.memory)) || quantity(string(self.requests.memory)).compareTo(quantity('1Mi')) >= 0"
                 - message: resources.limits.cpu must be more than 0
-                  rule: "!has(self.limits.cpu) || !string(self.limits.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.limits.cpu)).compareTo(quantity('0')) > 0"
+                  rule: "!has(self.limits.cpu) || string(self.limits.cpu).matches('[eE]') || !isQuantity(string(self.limits.cpu)) || quantity(string(self.limits.cpu)).compareTo(quantity('0')) > 0"
                 - message: resources.requests.cpu must be more than 0
-                  rule: "!has(self.requests.cpu) || !string(self.requests.cpu).matches('^[0-9]+([.][0-9]+)?m?$') || quantity(string(self.requests.cpu)).compareTo(quantity('0')) > 0"
+                  rule: "!has(self.requests.cpu) || string(self.requests.cpu).matches('[eE]') || !isQuantity(string(self.requests.cpu)) || quantity(string(self.requests.cpu)).compareTo(quantity('0')) > 0"
               rollout:
                 default:
                   drain:
@@ -2586,17 +2558,15 @@ spec:
                     default: 64Mi
                     description: Bytes queued for one session; default 64Mi.
                     maxLength: 20
+                    minimum: 0.0
+                    pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     x-kubernetes-int-or-string: true
-                    x-kubernetes-validations:
-                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   maxQueuedBytesPerUser:
                     description: "Bytes queued for all durable sessions and shared subscriptions of one user, at least 1Mi. Each shard admits an equal part, and a single queue gets at most seven eighths of one part. At the quota the queues of that user count as full. Default: any number."
                     maxLength: 20
+                    minimum: 0.0
+                    pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     x-kubernetes-int-or-string: true
-                    x-kubernetes-validations:
-                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   maxQueuedMessages:
                     default: 100000
                     description: Messages queued for one session, 1 to 10000000; default 100000.
@@ -2624,9 +2594,9 @@ spec:
                 - message: "sessions.expiryWhenUnset must not exceed sessions.expiryMax: lower it, or leave it out to get 2h or expiryMax, whichever is less"
                   rule: "!has(self.expiryWhenUnset) || !self.expiryWhenUnset.matches('^([0-9]+[hms])+$') || !self.expiryMax.matches('^([0-9]+[hms])+$') || duration(self.expiryWhenUnset) <= duration(self.expiryMax)"
                 - message: "sessions.maxQueuedBytes must be at least 1Ki: a session could queue nothing"
-                  rule: "!has(self.maxQueuedBytes) || !string(self.maxQueuedBytes).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.maxQueuedBytes)).compareTo(quantity('1Ki')) >= 0"
+                  rule: "!has(self.maxQueuedBytes) || string(self.maxQueuedBytes).matches('[eE]') || !isQuantity(string(self.maxQueuedBytes)) || quantity(string(self.maxQueuedBytes)).compareTo(quantity('1Ki')) >= 0"
                 - message: "sessions.maxQueuedBytesPerUser must be at least 1Mi: leave it out for no quota"
-                  rule: "!has(self.maxQueuedBytesPerUser) || !string(self.maxQueuedBytesPerUser).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.maxQueuedBytesPerUser)).compareTo(quantity('1Mi')) >= 0"
+                  rule: "!has(self.maxQueuedBytesPerUser) || string(self.maxQueuedBytesPerUser).matches('[eE]') || !isQuantity(string(self.maxQueuedBytesPerUser)) || quantity(string(self.maxQueuedBytesPerUser)).compareTo(quantity('1Mi')) >= 0"
               shards:
                 default: 8
                 description: >-
@@ -2701,10 +2671,9 @@ spec:
                       if the StorageClass allows volume expansion, and never shrinks. Condition Resizing
                       says how far that is.
                     maxLength: 20
+                    minimum: 0.0
+                    pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     x-kubernetes-int-or-string: true
-                    x-kubernetes-validations:
-                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   storageClassName:
                     description: "StorageClass of the volume claims. Default: the default class of the Kubernetes cluster. Cannot change once the cluster is formed."
                     maxLength: 253
@@ -2716,11 +2685,11 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: storage.size must be at least 64Mi
-                  rule: "!has(self.size) || !string(self.size).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.size)).compareTo(quantity('64Mi')) >= 0"
+                  rule: "!has(self.size) || string(self.size).matches('[eE]') || !isQuantity(string(self.size)) || quantity(string(self.size)).compareTo(quantity('64Mi')) >= 0"
             type: object
             x-kubernetes-validations:
             - message: "mqtt.maxRetainedBytes must not exceed half of resources.limits.memory: every node keeps all retained messages in memory"
-              rule: "!has(self.mqtt.maxRetainedBytes) || !has(self.resources.limits.memory) || !string(self.mqtt.maxRetainedBytes).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || !string(self.resources.limits.memory).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.mqtt.maxRetainedBytes)).add(quantity(string(self.mqtt.maxRetainedBytes))).compareTo(quantity(string(self.resources.limits.memory))) <= 0"
+              rule: "!has(self.mqtt.maxRetainedBytes) || string(self.mqtt.maxRetainedBytes).matches('[eE]') || !isQuantity(string(self.mqtt.maxRetainedBytes)) || !has(self.resources.limits.memory) || string(self.resources.limits.memory).matches('[eE]') || !isQuantity(string(self.resources.limits.memory)) || quantity(string(self.mqtt.maxRetainedBytes)).add(quantity(string(self.mqtt.maxRetainedBytes))).compareTo(quantity(string(self.resources.limits.memory))) <= 0"
             - message: "listeners[].from and networkPolicy.monitoringFrom need networkPolicy.enabled: true"
               rule: >-
                 self.networkPolicy.enabled || !has(self.networkPolicy.monitoringFrom) &&
@@ -3157,7 +3126,7 @@ spec:
         - message: "the port of a listener cannot get another name: the Service finds pods by that name, and would reach none until they are replaced"
           rule: "!has(self.status) || !has(self.status.clusterId) || self.spec.listeners.all(a, oldSelf.spec.listeners.all(b, a.port != b.port || a.name == b.name))"
         - message: "storage.size cannot go below status.volumeSize: volumes grow and never shrink"
-          rule: "!has(self.status) || !has(self.status.volumeSize) || self.spec.storage.size == oldSelf.spec.storage.size || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(self.status.volumeSize)) >= 0"
+          rule: "!has(self.status) || !has(self.status.volumeSize) || self.spec.storage.size == oldSelf.spec.storage.size || string(self.spec.storage.size).matches('[eE]') || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(self.status.volumeSize)) >= 0"
     served: true
     storage: true
     subresources:
@@ -3478,10 +3447,9 @@ spec:
                   bytesPerSecond:
                     description: "Bytes per second that they may publish to one broker, at least 1Ki. Default: any number."
                     maxLength: 20
+                    minimum: 0.0
+                    pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     x-kubernetes-int-or-string: true
-                    x-kubernetes-validations:
-                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   connections:
                     description: "Clients that may be connected to one broker, 1 to 1000000. Further ones are refused with 0x97; a lower number disconnects none. Default: any number."
                     maximum: 1000000.0
@@ -3495,7 +3463,7 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: quotas.bytesPerSecond must be at least 1Ki
-                  rule: "!has(self.bytesPerSecond) || !string(self.bytesPerSecond).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerSecond)).compareTo(quantity('1Ki')) >= 0"
+                  rule: "!has(self.bytesPerSecond) || string(self.bytesPerSecond).matches('[eE]') || !isQuantity(string(self.bytesPerSecond)) || quantity(string(self.bytesPerSecond)).compareTo(quantity('1Ki')) >= 0"
               username:
                 description: "MQTT user name. Default: the name of this object. Cannot change. If several MqttUsers of a cluster have it, the oldest one keeps it."
                 maxLength: 256

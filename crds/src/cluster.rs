@@ -18,12 +18,12 @@ use crate::network::NetworkPolicy;
 use crate::placement::Placement;
 use crate::pod::{Image, Resources};
 use crate::proxy::Proxy;
-use crate::rates::{Flapping, Rates};
+use crate::rates::{self, Flapping, Rates};
 use crate::rollout::Rollout;
 use crate::rule::AclRule;
 use crate::service::Service;
 use crate::status::MqttClusterStatus;
-use crate::value::{Percent, QUANTITY, Quantity, TIME, Time, at_least, between, fits};
+use crate::value::{Percent, Quantity, TIME, Time, at_least, between, compare, fits};
 
 /// Desired state of the cluster.
 #[derive(CustomResource, Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -60,7 +60,7 @@ use crate::value::{Percent, QUANTITY, Quantity, TIME, Time, at_least, between, f
 )]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(extend("x-kubernetes-validations" = json!([
-    {"rule": fits(QUANTITY, "self.mqtt.maxRetainedBytes", 2, "self.resources.limits.memory"),
+    {"rule": fits("self.mqtt.maxRetainedBytes", 2, "self.resources.limits.memory"),
      "message": "mqtt.maxRetainedBytes must not exceed half of resources.limits.memory: every node keeps all retained messages in memory"},
     {"rule": "self.networkPolicy.enabled || !has(self.networkPolicy.monitoringFrom) && self.listeners.all(listener, !has(listener.from))",
      "message": "listeners[].from and networkPolicy.monitoringFrom need networkPolicy.enabled: true"},
@@ -178,7 +178,7 @@ impl Default for MqttClusterSpec {
 #[serde(rename_all = "camelCase", default)]
 #[schemars(extend("x-kubernetes-validations" = json!([
     {"rule": at_least("self.maxPacketSize", "1Ki"), "message": "mqtt.maxPacketSize must be between 1Ki and 16Mi"},
-    {"rule": format!("!string(self.maxPacketSize).matches('{QUANTITY}') || quantity(string(self.maxPacketSize)).compareTo(quantity('16Mi')) <= 0"),
+    {"rule": compare("self.maxPacketSize", "<=", "'16Mi'"),
      "message": "mqtt.maxPacketSize must be between 1Ki and 16Mi"},
     {"rule": format!("!has(self.maxKeepAlive) || {}", between("self.maxKeepAlive", "10s", "18h")),
      "message": "mqtt.maxKeepAlive must be between 10s and 18h"}
@@ -205,6 +205,7 @@ pub struct Mqtt {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_keep_alive: Option<Time>,
     /// How fast clients may connect and publish. Long or frequent SUBSCRIBEs and other packets count too, as one message for each 32 bytes. A short SUBSCRIBE, the pings of a keep alive and awaited acknowledgements are free. Default: as fast as they can.
+    #[schemars(extend("x-kubernetes-validations" = rates::validations()))]
     pub rates: Rates,
     /// Bans clients that connect again and again; {} takes the defaults. Absent: no such bans.
     #[serde(skip_serializing_if = "Option::is_none")]

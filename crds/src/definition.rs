@@ -37,7 +37,7 @@ const CLUSTER_RULES: [(&str, &str); 5] = [
         "the port of a listener cannot get another name: the Service finds pods by that name, and would reach none until they are replaced",
     ),
     (
-        "!has(self.status) || !has(self.status.volumeSize) || self.spec.storage.size == oldSelf.spec.storage.size || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(self.status.volumeSize)) >= 0",
+        "!has(self.status) || !has(self.status.volumeSize) || self.spec.storage.size == oldSelf.spec.storage.size || string(self.spec.storage.size).matches('[eE]') || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(self.status.volumeSize)) >= 0",
         "storage.size cannot go below status.volumeSize: volumes grow and never shrink",
     ),
 ];

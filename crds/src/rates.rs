@@ -5,19 +5,20 @@ use std::num::NonZeroU32;
 use covey_contract::access;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::value::{Quantity, Time, at_least, between};
+
+/// Returns the validation rules of `mqtt.rates`. Only the operator checks the same for a listener, because Kubernetes 1.33 finds these
+/// rules too expensive in a list.
+pub(crate) fn validations() -> Value {
+    let rule = |field| json!({"rule": at_least(&format!("self.{field}"), "1Ki"), "message": format!("rates.{field} must be at least 1Ki")});
+    ["bytesPerClient", "bytesPerUser", "bytesPerAddress", "bytesPerListener"].into_iter().map(rule).collect()
+}
 
 /// What clients may do in a second. What comes in ten seconds may come at once.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
-#[schemars(extend("x-kubernetes-validations" = json!([
-    {"rule": at_least("self.bytesPerClient", "1Ki"), "message": "rates.bytesPerClient must be at least 1Ki"},
-    {"rule": at_least("self.bytesPerUser", "1Ki"), "message": "rates.bytesPerUser must be at least 1Ki"},
-    {"rule": at_least("self.bytesPerAddress", "1Ki"), "message": "rates.bytesPerAddress must be at least 1Ki"},
-    {"rule": at_least("self.bytesPerListener", "1Ki"), "message": "rates.bytesPerListener must be at least 1Ki"},
-])))]
 pub struct Rates {
     /// New connections per second of one IPv4 address or one IPv6 network (/64), 1 to 100000. Each broker counts for itself, and closes further ones before TLS and CONNECT. Default: any number, because a gateway or a load balancer without the PROXY protocol has one address for all its clients.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,4 @@
-//! Scalars of the resources: quantities, durations, percentages. The schema checks their format with CEL rules. The
+//! Scalars of the resources: quantities, durations, percentages. The schema checks their format. The
 //! parse functions here check it again, for manifests that did not pass through an API server.
 
 use std::borrow::Cow;
@@ -27,37 +27,38 @@ pub struct Time(String);
 #[serde(transparent)]
 pub struct Percent(String);
 
-/// Format of a [`Quantity`], as a regular expression for CEL.
-pub(crate) const QUANTITY: &str = "^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$";
+/// Format of a [`Quantity`], as a regular expression.
+const QUANTITY: &str = "^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$";
 /// Format of a [`Cpu`].
-pub(crate) const CPU: &str = "^[0-9]+([.][0-9]+)?m?$";
+const CPU: &str = "^[0-9]+([.][0-9]+)?m?$";
 /// Format of a [`Time`] that CEL's `duration` can parse.
 pub(crate) const TIME: &str = "^([0-9]+[hms])+$";
 
-/// Returns a CEL rule that requires the quantity `field` to be at least `least`. The rule holds if the field is absent
-/// or malformed, which other rules report.
-pub(crate) fn at_least(field: &str, least: &str) -> String {
-    let value = format!("quantity(string({field}))");
-    format!("!has({field}) || !string({field}).matches('{QUANTITY}') || {value}.compareTo(quantity('{least}')) >= 0")
+/// Returns a CEL expression that is true if `field` is absent, or is not a quantity that a rule may compare. Its schema reports the latter.
+/// An exponent is excluded first, because parsing or comparing a huge one stalls the API server.
+///
+/// Kubernetes 1.33 estimates the cost of a rule as if an integer-or-string had 3 MiB, whatever its `maxLength`. Matching [`QUANTITY`] here would
+/// exceed the budget of the definition.
+fn is_unusable(field: &str) -> String {
+    format!("!has({field}) || string({field}).matches('[eE]') || !isQuantity(string({field}))")
 }
 
-/// Returns a CEL rule that requires `field` to be more than 0 cores, with the same exceptions.
-pub(crate) fn some_cores(field: &str) -> String {
-    let value = format!("quantity(string({field}))");
-    format!("!has({field}) || !string({field}).matches('{CPU}') || {value}.compareTo(quantity('0')) > 0")
+/// Returns a CEL rule that compares the quantity `field` with `bound`, a CEL expression for a text. The rule holds if the field
+/// [is unusable](is_unusable).
+pub(crate) fn compare(field: &str, operator: &str, bound: &str) -> String {
+    format!("{} || quantity(string({field})).compareTo(quantity({bound})) {operator} 0", is_unusable(field))
+}
+
+/// Returns a CEL rule that requires the quantity `field` to be at least `least`, with the same exceptions.
+pub(crate) fn at_least(field: &str, least: &str) -> String {
+    compare(field, ">=", &format!("'{least}'"))
 }
 
 /// Returns a CEL rule that requires `small` times `factor` (1 or 2) not to exceed `large`, with the same exceptions.
-/// `form` is [`QUANTITY`] or [`CPU`]: the API server bounds the cost of a rule, so each is tested for one form only.
-pub(crate) fn fits(form: &str, small: &str, factor: u8, large: &str) -> String {
-    let well_formed = |field: &str| format!("string({field}).matches('{form}')");
+pub(crate) fn fits(small: &str, factor: u8, large: &str) -> String {
     let one = format!("quantity(string({small}))");
     let sum = if factor == 2 { format!("{one}.add({one})") } else { one };
-    format!(
-        "!has({small}) || !has({large}) || !{} || !{} || {sum}.compareTo(quantity(string({large}))) <= 0",
-        well_formed(small),
-        well_formed(large)
-    )
+    format!("{} || {} || {sum}.compareTo(quantity(string({large}))) <= 0", is_unusable(small), is_unusable(large))
 }
 
 /// Returns a CEL rule that requires the duration `field` to be from `least` to `most`, unless the field is malformed.
@@ -207,6 +208,11 @@ impl<'de> Deserialize<'de> for Cpu {
     }
 }
 
+/// Returns the schema of an integer, or of a text with this pattern. A CEL rule could have a message, but [costs too much](is_unusable).
+fn quantity_schema(pattern: &str) -> Schema {
+    json_schema!({"x-kubernetes-int-or-string": true, "maxLength": 20, "minimum": 0, "pattern": pattern})
+}
+
 impl JsonSchema for Quantity {
     fn inline_schema() -> bool {
         true
@@ -217,14 +223,7 @@ impl JsonSchema for Quantity {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({
-            "x-kubernetes-int-or-string": true,
-            "maxLength": 20,
-            "x-kubernetes-validations": [{
-                "rule": format!("string(self).matches('{QUANTITY}')"),
-                "message": "must be a number of bytes such as 256Ki, 64Mi or 10Gi"
-            }]
-        })
+        quantity_schema(QUANTITY)
     }
 }
 
@@ -238,14 +237,7 @@ impl JsonSchema for Cpu {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({
-            "x-kubernetes-int-or-string": true,
-            "maxLength": 20,
-            "x-kubernetes-validations": [{
-                "rule": format!("string(self).matches('{CPU}')"),
-                "message": "must be a number of cores such as 500m or 2"
-            }]
-        })
+        quantity_schema(CPU)
     }
 }
 

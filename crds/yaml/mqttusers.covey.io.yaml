@@ -308,10 +308,9 @@ spec:
                   bytesPerSecond:
                     description: "Bytes per second that they may publish to one broker, at least 1Ki. Default: any number."
                     maxLength: 20
+                    minimum: 0.0
+                    pattern: ^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     x-kubernetes-int-or-string: true
-                    x-kubernetes-validations:
-                    - message: must be a number of bytes such as 256Ki, 64Mi or 10Gi
-                      rule: string(self).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$')
                   connections:
                     description: "Clients that may be connected to one broker, 1 to 1000000. Further ones are refused with 0x97; a lower number disconnects none. Default: any number."
                     maximum: 1000000.0
@@ -325,7 +324,7 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: quotas.bytesPerSecond must be at least 1Ki
-                  rule: "!has(self.bytesPerSecond) || !string(self.bytesPerSecond).matches('^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$') || quantity(string(self.bytesPerSecond)).compareTo(quantity('1Ki')) >= 0"
+                  rule: "!has(self.bytesPerSecond) || string(self.bytesPerSecond).matches('[eE]') || !isQuantity(string(self.bytesPerSecond)) || quantity(string(self.bytesPerSecond)).compareTo(quantity('1Ki')) >= 0"
               username:
                 description: "MQTT user name. Default: the name of this object. Cannot change. If several MqttUsers of a cluster have it, the oldest one keeps it."
                 maxLength: 256

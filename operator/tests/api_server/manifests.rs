@@ -12,7 +12,10 @@ use serde_json::{Value, json};
 
 use super::started;
 
-const BAD_CLUSTERS: [(&str, &str); 118] = [
+/// The answer to a text that is no number of bytes.
+const BYTES: &str = "should match '^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$'";
+
+const BAD_CLUSTERS: [(&str, &str); 121] = [
     ("{proxy: {replicas: 0}}", "greater than or equal to 1"),
     ("{proxy: {terminateTls: [mqtt]}}", "must name listeners with tls"),
     (
@@ -36,9 +39,12 @@ const BAD_CLUSTERS: [(&str, &str); 118] = [
     ("{replicas: 0}", "greater than or equal to 1"),
     ("{replicas: 100}", "less than or equal to 99"),
     ("{replicas: three}", "must be of type integer"),
-    ("{storage: {size: lots}}", "must be a number of bytes such as 256Ki, 64Mi or 10Gi"),
-    ("{resources: {limits: {memory: 1GB}}}", "must be a number of bytes"),
-    ("{resources: {requests: {cpu: half}}}", "must be a number of cores such as 500m or 2"),
+    ("{storage: {size: lots}}", BYTES),
+    ("{storage: {size: '1e2000000000'}}", BYTES),
+    ("{resources: {limits: {memory: 1GB}}}", BYTES),
+    ("{listeners: [{name: a, port: 1883, rates: {bytesPerClient: 1.5Mi}}]}", BYTES),
+    ("{listeners: [{name: a, port: 1883, maxPacketSize: -1}]}", "greater than or equal to 0"),
+    ("{resources: {requests: {cpu: half}}}", "should match '^[0-9]+([.][0-9]+)?m?$'"),
     ("{sessions: {expiryMax: 1d}}", "must be a duration in whole seconds"),
     ("{sessions: {expiryMax: 1h, expiryWhenUnset: 2h}}", "expiryWhenUnset must not exceed sessions.expiryMax"),
     ("{sessions: {expiryWhenUnset: 200h}}", "expiryWhenUnset must not exceed sessions.expiryMax"),
@@ -49,7 +55,7 @@ const BAD_CLUSTERS: [(&str, &str); 118] = [
         "{acl: {anonymous: true, anonymousRules: [{allow: [Publish], topics: [\"a\\0b\"]}]}}",
         "a topic cannot contain NUL",
     ),
-    ("{mqtt: {maxPacketSize: big}}", "must be a number of bytes such as 256Ki, 64Mi or 10Gi"),
+    ("{mqtt: {maxPacketSize: big}}", BYTES),
     ("{fence: {lease: 1d}}", "must be a duration in whole seconds"),
     ("{fence: {lease: 1s}}", "fence.lease must be between 3s and 60s"),
     ("{storage: {reserve: 99%}}", "must be a percentage from 0% to 50%"),
@@ -409,6 +415,8 @@ async fn storage_can_change_until_the_cluster_is_formed(clusters: &Api<DynamicOb
     set(json!({"size": "40Gi"})).await.unwrap();
     let error = set(json!({"size": "29Gi"})).await.unwrap_err();
     assert!(error.contains("volumes grow and never shrink"), "{error}");
+    let error = set(json!({"size": "1e2000000000"})).await.unwrap_err();
+    assert!(error.contains(BYTES), "{error}");
     set(json!({"deletionPolicy": "Delete"})).await.unwrap();
 }
 

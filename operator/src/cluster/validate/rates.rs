@@ -1,4 +1,4 @@
-//! Checks and parses `spec.mqtt.rates`, `spec.mqtt.retainedRatePerUser`, `spec.mqtt.flapping` and `spec.listeners[].rates`, as the schema does.
+//! Checks and parses `spec.mqtt.rates`, `spec.mqtt.retainedRatePerUser`, `spec.mqtt.flapping` and `spec.listeners[].rates`.
 
 use std::num::NonZeroU32;
 

@@ -411,6 +411,7 @@ fn a_listener_or_a_hint_that_cannot_work_names_what_it_needs() {
         (listener("maxPacketSize: 1Mi"), "between 1Ki and mqtt.maxPacketSize"),
         (listener("maxConnectionsPerNode: 0"), "listeners[].maxConnectionsPerNode must be"),
         (listener("rates: {publishesPerClient: 0}"), "listeners[].rates.publishesPerClient must be"),
+        (listener("rates: {bytesPerClient: 100}"), "listeners[].rates.bytesPerClient must be at least 1Ki"),
         ("{mqtt: {responseInformation: 'a/#'}}".into(), "must be a topic without + and #"),
         ("{rollout: {drain: {serverReference: true}}}".into(), "needs service.perBroker.hostTemplate"),
     ] {
