@@ -101,6 +101,7 @@ resources:
   limits: {memory: 256Mi}
 
 # Further environment variables of the operator, as in a pod: [{name: HTTPS_PROXY, value: http://proxy.example.org:3128}]
+# Helm 4 refuses a name that the chart sets too.
 extraEnv: []
 # Further arguments of `covey operator`.
 extraArgs: []
