@@ -88,6 +88,7 @@ impl ProxySite {
         self.certificates.join(&listener.name).join(file).display().to_string()
     }
 
+    /// The backend has the name of the listener. HAProxy 3.3 and later refuse a frontend with the same name.
     fn frontend(&self, listener: &Listener, proxy: &ValidatedProxy, is_sticky: bool) -> String {
         let Listener { name, port, proxies, .. } = listener;
         let mut bind = match self.place {
@@ -111,7 +112,7 @@ impl ProxySite {
         let crowded = most - most / 8;
         format!(
             "
-frontend {name}
+frontend {name}.clients
   bind {bind}
   tcp-request connection track-sc0 ipv6(::) table {PROXY_METRICS}
   tcp-request connection reject if {{ sc0_conn_cur gt {most} }}
