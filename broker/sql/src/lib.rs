@@ -56,18 +56,26 @@ pub enum Error {
     TooLarge,
     #[error("the answer of the database is malformed")]
     Malformed,
+    /// MySQL's plugin `caching_sha2_password` takes the first password after a restart only over TLS or with RSA, which is not built in.
+    #[error("MySQL accepts the broker's password only over TLS; set authentication.sql.tls to true")]
+    NeedsTls,
 }
 
 impl Error {
     /// Returns whether queries for other clients would fail as well.
     pub fn is_outage(&self) -> bool {
-        matches!(self, Self::Timeout | Self::Connection(_) | Self::Malformed)
+        matches!(self, Self::Timeout | Self::Connection(_) | Self::Malformed | Self::NeedsTls)
     }
 }
 
 impl From<sqlx_core::Error> for Error {
     fn from(error: sqlx_core::Error) -> Self {
-        if matches!(error, sqlx_core::Error::Database(_)) { Self::Refused(error) } else { Self::Connection(error) }
+        match &error {
+            sqlx_core::Error::Database(_) => Self::Refused(error),
+            // The driver has no type for it, and its text recommends a feature of Cargo.
+            sqlx_core::Error::Configuration(cause) if cause.to_string().starts_with("RSA auth") => Self::NeedsTls,
+            _ => Self::Connection(error),
+        }
     }
 }
 

@@ -40,13 +40,13 @@ spec:
   clusterRef: {name: prod}
 "#;
 
-struct Authority {
+pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    pem: String,
+    pub(super) pem: String,
 }
 
 impl Authority {
-    fn new() -> Result<Self> {
+    pub(super) fn new() -> Result<Self> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(vec![])?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -56,7 +56,7 @@ impl Authority {
     }
 
     /// Returns certificate and key.
-    fn issue(&self, name: &str, serial: u64) -> Result<(String, String)> {
+    pub(super) fn issue(&self, name: &str, serial: u64) -> Result<(String, String)> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(vec![name.to_owned()])?;
         params.serial_number = Some(SerialNumber::from(serial));

@@ -5,6 +5,7 @@ mod faults;
 mod migration;
 mod names;
 mod server;
+mod tls;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! MariaDB and PostgreSQL of Debian, as processes of the test with their data in a temporary folder.
+//! MariaDB and PostgreSQL of Debian, and MySQL of `tests/mysql`, as processes of the test with their data in a temporary folder.
 
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,9 @@ use covey_tests::{Result, wait};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::process::{Child, Command};
 
-/// Both servers refuse to run as root. This is the user `nobody`.
+use crate::certificates::Authority;
+
+/// The servers refuse to run as root. This is the user `nobody`.
 const NOBODY: u32 = 65_534;
 /// Time in which a server accepts connections.
 const START: Duration = Duration::from_mins(1);
@@ -20,6 +22,7 @@ pub(super) const PASSWORD: &str = "the broker's own";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     MariaDb,
+    MySql,
     PostgreSql,
 }
 
@@ -29,6 +32,8 @@ pub(super) struct Server {
     data: PathBuf,
     port: u16,
     child: Option<Child>,
+    /// The issuer of the server's certificate for 127.0.0.1. Clients may also connect without TLS.
+    pub(super) authority: Authority,
 }
 
 impl Server {
@@ -38,32 +43,13 @@ impl Server {
         std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o711))?;
         let data = folder.join("database");
         std::fs::create_dir(&data)?;
-        std::fs::set_permissions(&data, std::fs::Permissions::from_mode(0o700))?;
-        if geteuid().is_root() {
-            chown(&data, Some(NOBODY), Some(NOBODY))?;
-        }
-        let mut server = Self { kind, data, port, child: None };
-        let mut setup = match kind {
-            Kind::MariaDb => server.command(Path::new("/usr/bin/mariadb-install-db")),
-            Kind::PostgreSql => server.command(&postgres("initdb")?),
-        };
-        match kind {
-            Kind::MariaDb => setup
-                .arg("--no-defaults")
-                .arg(format!("--datadir={}", server.data.display()))
-                .args(["--auth-root-authentication-method=normal", "--skip-test-db"]),
-            Kind::PostgreSql => setup.arg(format!("--pgdata={}", server.data.display())).args([
-                "--username=root",
-                "--auth-local=trust",
-                "--auth-host=scram-sha-256",
-                "--no-sync",
-            ]),
-        };
-        finished(setup).await?;
+        make_private(&data)?;
+        let mut server = Self { kind, data, port, child: None, authority: Authority::new()? };
+        server.initialize().await?;
         server.start().await?;
         let user = PASSWORD.replace('\'', "''");
         let (create, grant) = match kind {
-            Kind::MariaDb => {
+            Kind::MariaDb | Kind::MySql => {
                 (format!("create user 'covey'@'%' identified by '{user}'"), "grant select on mqtt.* to 'covey'@'%'")
             }
             Kind::PostgreSql => (
@@ -77,23 +63,51 @@ impl Server {
         Ok(server)
     }
 
+    /// Fills the data folder. The certificate and its key get the names that PostgreSQL looks for.
+    async fn initialize(&self) -> Result<()> {
+        let (program, options): (_, &[&str]) = match self.kind {
+            Kind::MariaDb => (
+                "/usr/bin/mariadb-install-db".into(),
+                &["--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"],
+            ),
+            Kind::MySql => (mysql("mysqld")?, &["--no-defaults", "--initialize-insecure"]),
+            Kind::PostgreSql => (
+                postgres("initdb")?,
+                &["--username=root", "--auth-local=trust", "--auth-host=scram-sha-256", "--no-sync"],
+            ),
+        };
+        let folder = if self.kind == Kind::PostgreSql { "--pgdata" } else { "--datadir" };
+        let mut setup = self.command(&program);
+        setup.args(options).arg(format!("{folder}={}", self.data.display()));
+        finished(setup).await?;
+        let (certificate, key) = self.authority.issue("127.0.0.1", 1)?;
+        for (name, text) in [("server.crt", certificate), ("server.key", key)] {
+            std::fs::write(self.data.join(name), text)?;
+            make_private(&self.data.join(name))?;
+        }
+        Ok(())
+    }
+
     /// Starts the server and waits until it accepts connections.
     pub(super) async fn start(&mut self) -> Result<()> {
         let (data, port) = (self.data.display().to_string(), self.port.to_string());
-        let mut command = match self.kind {
-            Kind::MariaDb => self.command(Path::new("/usr/sbin/mariadbd")),
-            Kind::PostgreSql => self.command(&postgres("postgres")?),
-        };
-        match self.kind {
-            Kind::MariaDb => command.args(["--no-defaults", "--bind-address=127.0.0.1", "--skip-name-resolve"]).args([
+        let mut command = self.command(&match self.kind {
+            Kind::MariaDb => "/usr/sbin/mariadbd".into(),
+            Kind::MySql => mysql("mysqld")?,
+            Kind::PostgreSql => postgres("postgres")?,
+        });
+        if self.kind == Kind::PostgreSql {
+            command.args(["-D", &data, "-k", &data, "-p", &port, "-c", "listen_addresses=127.0.0.1", "-c", "ssl=on"]);
+        } else {
+            command.args(["--no-defaults", "--bind-address=127.0.0.1", "--skip-name-resolve", "--loose-mysqlx=OFF"]);
+            command.args([
                 format!("--datadir={data}"),
                 format!("--port={port}"),
                 format!("--socket={data}/socket"),
-            ]),
-            Kind::PostgreSql => {
-                command.args(["-D", &data, "-k", &data, "-p", &port, "-c", "listen_addresses=127.0.0.1"])
-            }
-        };
+                format!("--ssl-cert={data}/server.crt"),
+                format!("--ssl-key={data}/server.key"),
+            ]);
+        }
         self.child = Some(command.kill_on_drop(true).spawn()?);
         let answers = async || self.ask("", "select 1").await.ok().map(drop);
         wait::until("the database accepts connections", START, answers).await
@@ -103,7 +117,7 @@ impl Server {
     pub(super) async fn stop(&mut self) -> Result<()> {
         let mut child = self.child.take().context("the database does not run")?;
         let pid = Pid::from_raw(i32::try_from(child.id().context("the database has ended")?)?);
-        // Both end their clients on this signal. PostgreSQL would wait for them on SIGTERM.
+        // All end their clients on this signal. PostgreSQL would wait for them on SIGTERM.
         kill_process(pid.context("not a process id")?, Signal::QUIT)?;
         tokio::time::timeout(START, child.wait()).await??;
         Ok(())
@@ -118,8 +132,9 @@ impl Server {
     pub(super) async fn ask(&self, database: &str, statements: &str) -> Result<Vec<u8>> {
         let data = self.data.display();
         let mut client = match self.kind {
-            Kind::MariaDb => {
-                let mut client = self.command(Path::new("/usr/bin/mariadb"));
+            Kind::MariaDb | Kind::MySql => {
+                let program = if self.kind == Kind::MySql { mysql("mysql")? } else { "/usr/bin/mariadb".into() };
+                let mut client = self.command(&program);
                 client.args(["--no-defaults", "--user=root"]).arg(format!("--socket={data}/socket"));
                 client.args(["--execute", statements, database]);
                 client
@@ -149,6 +164,22 @@ impl Server {
         }
         command
     }
+}
+
+/// Gives a file or a folder to the user of the servers alone.
+fn make_private(path: &Path) -> Result<()> {
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(if path.is_dir() { 0o700 } else { 0o600 }))?;
+    if geteuid().is_root() {
+        chown(path, Some(NOBODY), Some(NOBODY))?;
+    }
+    Ok(())
+}
+
+/// Returns the path of a program of MySQL. Those in `PATH` may be links to MariaDB.
+#[expect(clippy::disallowed_methods, reason = "a test is configured by its environment")]
+fn mysql(program: &str) -> Result<PathBuf> {
+    let folder = std::env::var("MYSQL_BIN").context("set MYSQL_BIN to the folder that `tests/mysql` prints")?;
+    Ok(Path::new(&folder).join(program))
 }
 
 /// Returns the path of a program of PostgreSQL. Debian has them in a folder for each version.
