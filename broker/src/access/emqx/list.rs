@@ -137,6 +137,21 @@ mod tests {
     }
 
     #[test]
+    fn a_long_name_does_not_enlarge_a_topic_and_does_not_escape_its_deny() {
+        let (name, topic) = ("n".repeat(500), format!("dev/{}config", "x${username}/".repeat(100)));
+        let acl = json!([
+            {"permission": "deny", "action": "publish", "topic": topic},
+            {"permission": "allow", "action": "publish", "topic": "#"},
+        ]);
+        assert!(read(Some(&acl), &name, "c1").unwrap()[0].topic.len() <= topic.len() + unordered::TOPIC_BYTES);
+        let (rules, identity) =
+            (rules(Some(&acl), &name, "c1").unwrap(), Identity { username: &name, client_id: "c1" });
+        let may =
+            |topic: &str| rules.decide_publish(identity, &topic.parse().unwrap(), QoS::AtMostOnce, false).is_allowed();
+        assert!(!may(&topic.replace("${username}", &name)) && may("other"));
+    }
+
+    #[test]
     fn a_list_without_rules_allows_nothing_and_one_with_bad_rules_is_refused() {
         assert!(!may(&Value::Null, "a", QoS::AtMostOnce) && !may(&json!([]), "a", QoS::AtMostOnce));
         let many = vec![json!({"permission": "allow", "action": "publish", "topic": "a"}); MOST + 1];

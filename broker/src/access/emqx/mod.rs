@@ -9,7 +9,7 @@ pub mod unordered;
 
 use covey_contract::access::{self, Action, Effect, User, fills_placeholder};
 
-use self::unordered::{Placeholders, Rule};
+use self::unordered::{Placeholders, Rule, TOPIC_BYTES};
 
 /// Placeholders of EMQX 4.
 const PERCENT: Placeholders = &[("%u", "{username}"), ("%c", "{clientId}")];
@@ -105,10 +105,11 @@ pub(super) fn superuser(username: &str) -> User {
     User { name: username.to_owned(), ..User::anonymous(vec![all]) }
 }
 
-/// Replaces placeholders of EMQX 5 that are a part of a level. A name that would change the levels stays out, and the topic is
-/// then one that no rule can have.
+/// Replaces placeholders of EMQX 5 that are a part of a level. A placeholder stays if its name would change the levels, or if the names
+/// together would exceed [`TOPIC_BYTES`]. The topic is then one that no rule can have.
 pub(super) fn filled(topic: &str, username: &str, client_id: &str) -> String {
     let is_plain = |name: &str| !name.is_empty() && fills_placeholder(name) && !name.contains(['{', '}', '$']);
+    let mut room = TOPIC_BYTES;
     let fill = |level: &str| {
         // EMQX fills in all its levels, while a placeholder here stands for one.
         if level == "${clientid}" && client_id.contains('/') {
@@ -116,7 +117,9 @@ pub(super) fn filled(topic: &str, username: &str, client_id: &str) -> String {
         }
         let mut level = level.to_owned();
         for (placeholder, name) in [("${username}", username), ("${clientid}", client_id)] {
-            if level != placeholder && is_plain(name) {
+            let added = level.matches(placeholder).count().saturating_mul(name.len());
+            if level != placeholder && added <= room && is_plain(name) {
+                room -= added;
                 level = level.replace(placeholder, name);
             }
         }

@@ -11,7 +11,7 @@ use covey_contract::access::{self, Action, Effect, fills_placeholder};
 /// Most rules of a user, and most topics of a rule.
 const MOST: usize = 32;
 /// Longest topic of a rule in bytes.
-const TOPIC_BYTES: usize = 512;
+pub(super) const TOPIC_BYTES: usize = 512;
 
 /// Placeholders of another broker for a whole level, each with the one that has its meaning here.
 pub type Placeholders = &'static [(&'static str, &'static str)];
