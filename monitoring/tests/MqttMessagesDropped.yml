@@ -39,3 +39,25 @@ tests:
   - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
     eval_time: 12m
     exp_samples: []
+# A session ends with a backlog of 70 messages.
+- interval: 30s
+  input_series:
+  - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
+  - {series: 'mqtt_broker_messages_dropped_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",qos="1",reason="session_ended"}', values: '0x20 70x40'}
+  promql_expr_test:
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 16m
+    exp_samples:
+    - {labels: '{alertname="MqttMessagesDropped",severity="warning",namespace="iot",mqtt_cluster="prod",reason="session_ended"}', value: 1}
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 21m
+    exp_samples: []
+# Clients that connect with Clean Start leave a few messages behind.
+- interval: 30s
+  input_series:
+  - {series: 'up{namespace="covey",pod="covey-operator-0",job="mqtt-operator"}', values: '1x2000'}
+  - {series: 'mqtt_broker_messages_dropped_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",qos="1",reason="session_ended"}', values: '0x20 50x40'}
+  promql_expr_test:
+  - expr: sum without (alertstate, kubernetes_operator_part_of, operator_health_impact, job) (ALERTS{alertstate="firing"})
+    eval_time: 16m
+    exp_samples: []

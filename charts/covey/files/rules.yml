@@ -270,7 +270,9 @@ groups:
       sum by (namespace, mqtt_cluster, reason)
       (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full|no_room"}[5m])) > {raise} or
       sum by (namespace, mqtt_cluster, reason)
-      (rate(mqtt_broker_messages_dropped_total{qos=~"1|2",reason="too_large"}[10m])) > 0
+      (rate(mqtt_broker_messages_dropped_total{qos=~"1|2",reason="too_large"}[10m])) > 0 or sum by (namespace, mqtt_cluster,
+      reason) (rate(mqtt_broker_messages_dropped_total{reason="session_ended"}[10m])) >
+      {raise}
     for: 5m
     labels:
       kubernetes_operator_part_of: covey

@@ -420,22 +420,27 @@ alerts:
     (rate(mqtt_broker_messages_dropped_total{reason=~"qos0_slow|too_large|publish_queue_full|no_room"}[5m])) > {raise}
     or sum by (namespace, mqtt_cluster, reason)
     (rate(mqtt_broker_messages_dropped_total{qos=~"1|2",reason="too_large"}[10m])) > 0
+    or sum by (namespace, mqtt_cluster, reason)
+    (rate(mqtt_broker_messages_dropped_total{reason="session_ended"}[10m])) > {raise}
   summary: '{{ $labels.namespace }}/{{ $labels.mqtt_cluster }} drops messages ({{ $labels.reason }})'
   description: '{{ $value | humanize }} messages a second are dropped for {{ $labels.reason }}; {raise} are allowed. For too_large, one message of QoS 1 or 2 is enough.'
   meaning: >-
     Messages are dropped continuously, because a subscriber reads QoS 0 too slowly or accepts only smaller packets, or because
     the brokers do not keep up with the publishers or have no room for retained messages. A single message of QoS 1 or 2 that is too
-    large for its subscriber raises the alert too, because its publisher has got an acknowledgement.
+    large for its subscriber raises the alert too, because its publisher has got an acknowledgement. For the messages of sessions
+    that have ended, the threshold applies to the last 10 minutes. By default that is about 60 messages in the whole cluster.
   steps:
   - panel "Dropped by reason" shows the reason
   - qos0_slow means that subscribers read QoS 0 too slowly; too_large means that a message is larger than the Maximum Packet Size of its subscriber
   - publish_queue_full means that QoS 0 messages come faster than a shard or another broker takes them, or wait behind retained or QoS 2 publishes of their client; look at the CPU of the brokers, the network between them, and MqttFsyncSlow
   - no_room means that retained messages of QoS 0 are neither stored nor delivered, or that wills reach no queue; see MqttRetainedNearLimit and MqttStorageLow
+  - session_ended means that a durable session or a shared subscription has [ended](../sessions.md#durable-or-transient) with messages in its queue; its client was offline beyond its expiry, or connects with Clean Start
   - queue_full and peer_unreachable have alerts of their own (MqttSessionMissedMessages, MqttPeerDeliveryDropped)
   avoid: Do not raise limits before the client that causes it is known.
   clients: >-
     Subscribers at QoS 0 miss messages (qos0_slow, publish_queue_full, no_room). A subscriber whose Maximum Packet Size is too
-    small does not get the large messages (too_large), at any QoS.
+    small does not get the large messages (too_large), at any QoS. The messages of a session that has ended are lost (session_ended),
+    and their publishers have to send them again.
   resolved: The panel "Dropped by reason" shows no such drops for 10 minutes.
   panels: [Dropped by reason, Publishes sent]
 - name: MqttPublishStalled
