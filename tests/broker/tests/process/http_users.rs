@@ -1,5 +1,6 @@
 //! Clients whom an HTTP service admits.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
@@ -11,6 +12,7 @@ use covey_tests::local::{Local, free_port};
 use covey_tests::{Result, wait};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 
 use super::folder;
 
@@ -23,6 +25,8 @@ const SILENT: u8 = 1;
 const WRONG: u8 = 2;
 /// Its answer has no end.
 const ENDLESS: u8 = 3;
+/// It admits the user and names no rules.
+const NO_RULES: u8 = 4;
 
 fn manifest(port: u16) -> String {
     format!(
@@ -58,6 +62,7 @@ async fn answer(mut stream: TcpStream, behaviour: u8) -> Result<()> {
         WRONG => "<html>Welcome</html>",
         _ if !request.contains(r#""username":"ann""#) => r#"{"result": "ignore"}"#,
         _ if !request.contains(r#""password":"open sesame""#) => r#"{"result": "deny"}"#,
+        NO_RULES => r#"{"result": "allow"}"#,
         _ => r#"{"result": "allow", "acl": [{"permission": "allow", "action": "all", "topic": "line/${username}/#"}]}"#,
     };
     match behaviour {
@@ -96,14 +101,19 @@ async fn is_down(local: &Local, value: u8) -> Result<()> {
     wait::until("the metric shows whether the service answers", WITHIN, shown).await
 }
 
-#[tokio::test]
-async fn an_http_service_admits_clients_and_only_its_clear_answer_does() -> Result<()> {
-    let (folder, listener) = (folder().await?, TcpListener::bind("127.0.0.1:0").await?);
-    let (file, port) = (folder.path().join("cluster.yaml"), listener.local_addr()?.port());
-    std::fs::write(&file, manifest(port))?;
+/// Starts a service and a broker that asks it. Also returns the behaviour of the service, and its task.
+async fn start(folder: &Path) -> Result<(Local, Arc<AtomicU8>, JoinHandle<()>)> {
+    let (file, listener) = (folder.join("cluster.yaml"), TcpListener::bind("127.0.0.1:0").await?);
+    std::fs::write(&file, manifest(listener.local_addr()?.port()))?;
     let behaviour = Arc::new(AtomicU8::new(RIGHT));
     let service = tokio::spawn(serve(listener, behaviour.clone()));
-    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    Ok((Local::start(&file, &folder.join("data"), free_port()?).await?, behaviour, service))
+}
+
+#[tokio::test]
+async fn an_http_service_admits_clients_and_only_its_clear_answer_does() -> Result<()> {
+    let folder = folder().await?;
+    let (local, behaviour, service) = start(folder.path()).await?;
 
     let (mut client, _) = Client::admitted(&local.address(0), &ann("open sesame")).await?;
     assert_eq!(client.subscribe("line/ann/#").await?, ReasonCode::GrantedQos1);
@@ -131,5 +141,23 @@ async fn an_http_service_admits_clients_and_only_its_clear_answer_does() -> Resu
     assert_eq!(reason(&local, &other).await?, ReasonCode::Success);
     service.abort();
     is_down(&local, 1).await?;
+    local.stop().await
+}
+
+#[tokio::test]
+async fn a_session_loses_no_subscription_and_no_message_to_an_answer_without_rules() -> Result<()> {
+    let folder = folder().await?;
+    let (local, behaviour, _service) = start(folder.path()).await?;
+    let (address, worker) = (local.address(0), Options { clean_start: false, ..ann("open sesame") });
+    let (mut client, _) = Client::admitted(&address, &worker).await?;
+    assert_eq!(client.subscribe("line/ann/jobs").await?, ReasonCode::GrantedQos1);
+    drop(client);
+    behaviour.store(NO_RULES, Ordering::Relaxed);
+    assert_eq!(reason(&local, &worker).await?, ReasonCode::ServerUnavailable);
+    behaviour.store(RIGHT, Ordering::Relaxed);
+    let (mut publisher, _) = Client::admitted(&address, &Options::new("c2", "ann", "open sesame")).await?;
+    assert_eq!(publisher.publish("line/ann/jobs", "queued").await?, ReasonCode::Success);
+    let (mut client, _) = Client::admitted(&address, &worker).await?;
+    assert_eq!(client.message(WITHIN).await?, Some(("line/ann/jobs".into(), "queued".into())));
     local.stop().await
 }

@@ -116,6 +116,28 @@ async fn a_token_admits_a_client_until_it_ends() -> Result<()> {
     local.stop().await
 }
 
+#[tokio::test]
+async fn a_session_loses_no_subscription_and_no_message_to_a_token_without_rules() -> Result<()> {
+    let (folder, key) = (folder().await?, KeyPair::generate()?);
+    let file = folder.path().join("cluster.yaml");
+    std::fs::write(&file, manifest(&key))?;
+    let local = Local::start(&file, &folder.path().join("data"), free_port()?).await?;
+    let (address, mut claims) = (local.address(0), claims("line-7", "mqtt", 600));
+    let worker = Options { clean_start: false, ..signed(&claims, &key)? };
+    let (mut client, _) = Client::admitted(&address, &worker).await?;
+    assert_eq!(client.subscribe("line/line-7/jobs").await?, ReasonCode::GrantedQos1);
+    drop(client);
+    claims.as_object_mut().context("an object")?.remove("acl");
+    let without_rules = Options { clean_start: false, ..signed(&claims, &key)? };
+    assert_eq!(Client::open(&address, &without_rules).await?.1.reason, ReasonCode::ServerUnavailable);
+    let publisher = Options { password: worker.password.clone(), ..Options::anonymous("c2") };
+    let (mut publisher, _) = Client::admitted(&address, &publisher).await?;
+    assert_eq!(publisher.publish("line/line-7/jobs", "queued").await?, ReasonCode::Success);
+    let (mut client, _) = Client::admitted(&address, &worker).await?;
+    assert_eq!(client.message(Duration::from_secs(20)).await?, Some(("line/line-7/jobs".into(), "queued".into())));
+    local.stop().await
+}
+
 /// The compiled rules of the token take about 140 kB for each of its connections, because the client id is filled into each topic.
 #[tokio::test]
 async fn many_logins_with_the_rules_of_a_large_token_do_not_exhaust_the_memory() -> Result<()> {
