@@ -43,6 +43,8 @@ tests:
   - {series: 'mqtt_broker_connections_limit{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '20000x480'}
   - {series: 'mqtt_broker_connections_opened_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker"}', values: '0+60x480'}
   - {series: 'mqtt_broker_connections_closed_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",reason="client"}', values: '0+60x480'}
+  - {series: 'mqtt_broker_connections_closed_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",reason="queue_full"}', values: '0x480'}
+  - {series: 'mqtt_broker_acl_denied_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",action="publish"}', values: '0x480'}
   - {series: 'mqtt_broker_sessions_kicked_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",reason="taken_over"}', values: '0+3x480'}
   - {series: 'mqtt_broker_auth_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",result="success"}', values: '0+60x480'}
   - {series: 'mqtt_broker_auth_total{namespace="iot",mqtt_cluster="prod",pod="prod-0",job="mqtt-broker",result="bad_credentials"}', values: '0+3x480'}
@@ -133,6 +135,8 @@ tests:
   - {series: 'mqtt_broker_connections_limit{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '20000x480'}
   - {series: 'mqtt_broker_connections_opened_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker"}', values: '0+60x480'}
   - {series: 'mqtt_broker_connections_closed_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",reason="client"}', values: '0+60x480'}
+  - {series: 'mqtt_broker_connections_closed_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",reason="queue_full"}', values: '0x480'}
+  - {series: 'mqtt_broker_acl_denied_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",action="publish"}', values: '0x480'}
   - {series: 'mqtt_broker_sessions_kicked_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",reason="taken_over"}', values: '0+3x480'}
   - {series: 'mqtt_broker_auth_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",result="success"}', values: '0+60x480'}
   - {series: 'mqtt_broker_auth_total{namespace="iot",mqtt_cluster="prod",pod="prod-1",job="mqtt-broker",result="bad_credentials"}', values: '0+3x480'}
@@ -223,6 +227,8 @@ tests:
   - {series: 'mqtt_broker_connections_limit{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '20000x480'}
   - {series: 'mqtt_broker_connections_opened_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker"}', values: '0+60x480'}
   - {series: 'mqtt_broker_connections_closed_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",reason="client"}', values: '0+60x480'}
+  - {series: 'mqtt_broker_connections_closed_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",reason="queue_full"}', values: '0x480'}
+  - {series: 'mqtt_broker_acl_denied_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",action="publish"}', values: '0x480'}
   - {series: 'mqtt_broker_sessions_kicked_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",reason="taken_over"}', values: '0+3x480'}
   - {series: 'mqtt_broker_auth_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",result="success"}', values: '0+60x480'}
   - {series: 'mqtt_broker_auth_total{namespace="iot",mqtt_cluster="prod",pod="prod-2",job="mqtt-broker",result="bad_credentials"}', values: '0+3x480'}
