@@ -242,3 +242,38 @@ fn after(error: &PassError) -> Action {
 fn is_conflict(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.is_conflict())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use futures::channel::mpsc::unbounded;
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::api::ObjectMeta;
+    use kube::runtime::{reflector, watcher};
+
+    use super::*;
+
+    /// kube 5.0 took the objects that waited in the order of their hashes.
+    #[tokio::test(start_paused = true)]
+    async fn slow_passes_that_are_repeated_starve_no_object() {
+        let ((store, mut writer), (wake, woken), (passed, passes)) = (reflector::store(), unbounded(), unbounded());
+        for number in 0..10 {
+            let metadata = ObjectMeta { name: Some(number.to_string()), ..ObjectMeta::default() };
+            let object = ConfigMap { metadata, ..ConfigMap::default() };
+            wake.unbounded_send(ObjectRef::from_obj(&object)).unwrap();
+            writer.apply_watcher_event(&watcher::Event::InitApply(object));
+        }
+        writer.apply_watcher_event(&watcher::Event::InitDone);
+        let pass = move |object: Arc<ConfigMap>| {
+            passed.unbounded_send(object.name_any()).unwrap();
+            tokio::time::sleep(2 * RETRY).map(|()| Ok(Action::requeue(RETRY))).boxed()
+        };
+        let shutdown = CancellationToken::new();
+        let served: BTreeSet<String> = tokio::select! {
+            () = control(Queue { store, woken }, pass, 1, &shutdown) => panic!("the controller has ended"),
+            served = passes.take(10).collect() => served,
+        };
+        assert_eq!(served.len(), 10, "{served:?}");
+    }
+}
