@@ -626,8 +626,8 @@ groups:
   rules:
   - alert: MqttNodeCpuHigh
     expr: >-
-      rate(process_cpu_seconds_total{job="mqtt-broker"}[5m]) / on (namespace,
-      mqtt_cluster, pod) (mqtt_broker_cpu_limit_cores > 0) > 0.9
+      rate(process_cpu_seconds_total{job="mqtt-broker"}[5m]) /
+      (mqtt_broker_cpu_limit_cores > 0) > 0.9
     for: 10m
     labels:
       kubernetes_operator_part_of: covey

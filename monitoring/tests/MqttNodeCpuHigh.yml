@@ -33,6 +33,7 @@ tests:
         namespace: iot
         mqtt_cluster: prod
         pod: prod-1
+        job: mqtt-broker
       exp_annotations:
         summary: 'Broker prod-1 of iot/prod is short of CPU'
         description: 'prod-1 uses 95% of its CPU; above 0.9 (as a ratio) it is throttled.'

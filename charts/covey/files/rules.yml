@@ -650,8 +650,8 @@ groups:
   rules:
   - alert: MqttNodeCpuHigh
     expr: >-
-      rate(process_cpu_seconds_total{job="mqtt-broker"}[5m]) / on (namespace,
-      mqtt_cluster, pod) (mqtt_broker_cpu_limit_cores > 0) > {raise}
+      rate(process_cpu_seconds_total{job="mqtt-broker"}[5m]) /
+      (mqtt_broker_cpu_limit_cores > 0) > {raise}
     for: 10m
     labels:
       kubernetes_operator_part_of: covey

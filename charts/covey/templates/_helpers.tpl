@@ -92,6 +92,10 @@ yes
       {{- $rule = $rule | toYaml | replace "{raise}" (toString $threshold) | fromYaml -}}
     {{- end -}}
     {{- $_ := set $rule "labels" (merge (dict) $rule.labels $settings.labels) -}}
+    {{- /* These two have no namespace of their own. An AlertmanagerConfig routes only the alerts of its namespace. */ -}}
+    {{- if has .alert (list "MqttOperatorDown" "MqttWatchFailing") -}}
+      {{- $_ := set $rule.labels "namespace" $.Release.Namespace -}}
+    {{- end -}}
     {{- $_ := set $rule.annotations "dashboard_url" (print $.Values.monitoring.grafanaUrl $rule.annotations.dashboard_url) -}}
     {{- if not (has .alert $settings.disabled) -}}
       {{- $rules = append $rules $rule -}}

@@ -882,7 +882,7 @@ alerts:
   threshold: {raise: 0.9, clear: 0.8}
   expr: >-
     rate(process_cpu_seconds_total{job="mqtt-broker"}[5m])
-    / on (namespace, mqtt_cluster, pod) (mqtt_broker_cpu_limit_cores > 0) > {raise}
+    / (mqtt_broker_cpu_limit_cores > 0) > {raise}
   builtin: cpu_high
   summary: Broker {{ $labels.pod }} of {{ $labels.namespace }}/{{ $labels.mqtt_cluster }} is short of CPU
   description: '{{ $labels.pod }} uses {{ $value | humanizePercentage }} of its CPU; above {raise} (as a ratio) it is throttled.'
