@@ -19,7 +19,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use covey_contract::logging::Settings;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 
 use logging::Logging;
@@ -83,9 +83,9 @@ fn main() -> ExitCode {
     if let Err(error) = small_pages {
         tracing::debug!(%error, "failed to disable transparent huge pages");
     }
-    let runtime = match scheduler().enable_all().build() {
+    let runtime = match runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&error.into()),
+        Err(error) => return fail(&error),
     };
     match runtime.block_on(run(cli.command, logging)) {
         Ok(code) => code,
@@ -93,19 +93,24 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns a scheduler with a thread for each core that the process may use, up to [`MOST_THREADS`]. The one for a single thread runs tasks in
-/// the order of their wake-ups, so each finds more to do (docs/adr/0054-order-of-tasks.md).
-fn scheduler() -> Builder {
-    let asked =
-        std::env::var_os("TOKIO_WORKER_THREADS").and_then(|threads| threads.to_str()?.parse::<NonZero<usize>>().ok());
-    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let threads = asked.map_or_else(|| cores.min(MOST_THREADS), NonZero::get);
-    if threads == 1 {
-        return Builder::new_current_thread();
-    }
-    let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(threads);
-    builder
+/// Starts the runtime. The scheduler for a single thread runs tasks in the order of their wake-ups, so each finds more to do
+/// (docs/adr/0054-order-of-tasks.md).
+fn runtime() -> anyhow::Result<Runtime> {
+    Ok(match threads()? {
+        1 => Builder::new_current_thread().enable_all().build()?,
+        threads => Builder::new_multi_thread().worker_threads(threads).enable_all().build()?,
+    })
+}
+
+/// Returns the number in `TOKIO_WORKER_THREADS`, or else that of the cores which the process may use, up to [`MOST_THREADS`].
+fn threads() -> anyhow::Result<usize> {
+    let Some(asked) = std::env::var_os("TOKIO_WORKER_THREADS") else {
+        return Ok(std::thread::available_parallelism().map_or(1, NonZero::get).min(MOST_THREADS));
+    };
+    let threads = asked.to_str().and_then(|asked| asked.parse().ok()).map(NonZero::<usize>::get);
+    threads.ok_or_else(|| {
+        anyhow::anyhow!("TOKIO_WORKER_THREADS is \"{}\", which is not a positive integer", asked.display())
+    })
 }
 
 async fn run(command: Command, logging: Logging) -> anyhow::Result<ExitCode> {

@@ -62,6 +62,15 @@ async fn login(access: &Access, username: Option<&str>, token: &str) -> Result<A
     access.authenticate(username, Some(token.as_bytes()), "c1", PEER, &[]).await
 }
 
+#[test]
+fn a_token_that_only_says_that_its_user_has_groups_is_refused() {
+    let is_refused = |claims: Value, name| groups_in(claims.as_object().unwrap(), name).is_err();
+    assert!(is_refused(json!({"hasgroups": true}), "groups") && is_refused(json!({"hasgroups": "true"}), "groups"));
+    assert!(!is_refused(json!({"hasgroups": false}), "groups"));
+    assert!(!is_refused(json!({"hasgroups": true, "groups": ["ops"]}), "groups"));
+    assert!(!is_refused(json!({"hasgroups": true}), "roles"));
+}
+
 #[tokio::test]
 async fn a_token_admits_its_user_with_its_rules_until_it_ends() {
     let disk = Disk::new();

@@ -43,3 +43,17 @@ async fn many_cores_give_a_broker_neither_more_threads_nor_more_hashes_than_its_
     assert_eq!(series::<u32>(&local, 0, "mqtt_broker_cpu_limit_cores").await, [16]);
     local.stop().await
 }
+
+#[tokio::test]
+async fn an_invalid_number_of_threads_ends_the_start() -> Result<()> {
+    for threads in ["0", "500m"] {
+        let output = Command::new(binary()?)
+            .args(["local", "missing.yaml"])
+            .env("TOKIO_WORKER_THREADS", threads)
+            .output()
+            .await?;
+        let said = String::from_utf8(output.stderr)?;
+        assert!(!output.status.success() && said.contains(&format!("TOKIO_WORKER_THREADS is \"{threads}\"")), "{said}");
+    }
+    Ok(())
+}
