@@ -21,5 +21,5 @@ pub mod topic;
 pub use rows::{Key, Rows, Unreadable, UnreadableEntry, encode};
 
 /// Node epochs and owner epochs that a recovery skips: more than its disk can have missed. The lower bits of an owner epoch choose
-/// the packet ids of shares, so they change too.
+/// the first packet id of shares within its range, so they change too.
 const SKIPPED_EPOCHS: u64 = (1 << 32) + (1 << 13);

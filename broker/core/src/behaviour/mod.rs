@@ -39,7 +39,7 @@ fn a_replica_that_restarts_applies_each_log_like_the_others() {
 
 fn checksums(replica: Replica) -> Samples {
     let mut samples = Samples::default();
-    for level in [0, 3, 4, 6, 7, 8, 9, 10, 11, 12, 15, 16, 20, 21, 22] {
+    for level in [0, 3, 4, 6, 7, 8, 9, 10, 11, 12, 15, 16, 20, 21, 22, 23] {
         samples.row(&format!("shard.level.{level}"), &shard::checksum(level, replica).to_be_bytes());
     }
     samples.row("retained", &groups::retained_checksum(replica).to_be_bytes());

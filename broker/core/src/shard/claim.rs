@@ -17,6 +17,11 @@ use crate::rows::{self, Rows};
 pub const ORDERED_CLAIMS: u32 = 3;
 /// Format level from which a withdrawal removes the session that its claim has created.
 pub const WITHDRAWN_SESSIONS: u32 = 22;
+/// Format level from which the owner epochs of a session follow the [`OWNER_CYCLE`].
+pub const CYCLING_OWNERS: u32 = 23;
+/// This many successive owner epochs of one session have different remainders when divided by this number. Each of these connections can
+/// therefore have its own packet ids (docs/adr/0100-packet-ids-of-shares.md).
+pub const OWNER_CYCLE: u64 = 32;
 
 impl ShardState {
     /// Applies [`Operation::Claim`](super::Operation::Claim).
@@ -38,7 +43,7 @@ impl ShardState {
             // It would take the session from a later connection, and with Clean Start remove its messages.
             _ if !is_new => Outcome::Stale,
             Some((id, _)) => self.take_over(id, claim, rows),
-            None => self.open(claim),
+            None => self.open(claim, None),
         }
     }
 
@@ -85,14 +90,15 @@ impl ShardState {
     /// Claims an existing session: resumes it if it outlasts its connection and Clean Start is 0, else replaces it.
     fn take_over(&mut self, id: SessionId, claim: Claim, rows: &mut dyn Rows) -> Outcome {
         let offline_since = self.sessions.get(&id).and_then(|session| session.profile.offline_since);
+        let former = self.sessions.get(&id).map(|session| session.profile.owner);
         self.leave(id, rows);
         // A durable session that was resumed with an expiry of 0 ends with that connection (MQTT 5, 3.1.2.11.2).
         let lasts = |profile: &Profile| profile.durable && (profile.expiry > 0 || self.format_level < REPEATED_QOS2);
         if claim.clean_start || !self.sessions.get(&id).is_some_and(|session| lasts(&session.profile)) {
             self.remove_session(id, rows);
-            return self.open(claim);
+            return self.open(claim, former);
         }
-        let owner = self.next_owner();
+        let owner = self.next_owner(former);
         let Some(session) = self.sessions.get_mut(&id) else { return Outcome::Stale };
         let profile = &mut session.profile;
         profile.owner = owner;
@@ -113,17 +119,22 @@ impl ShardState {
         Outcome::Claimed(answer)
     }
 
-    /// Assigns the owner epoch of a claim.
-    fn next_owner(&mut self) -> OwnerEpoch {
-        let owner = self.header.last_owner.map_or(OwnerEpoch::FIRST, OwnerEpoch::next);
+    /// Assigns the owner epoch of a claim. `former` is that of the session which it resumes or replaces.
+    fn next_owner(&mut self, former: Option<OwnerEpoch>) -> OwnerEpoch {
+        let mut owner = self.header.last_owner.map_or(OwnerEpoch::FIRST, OwnerEpoch::next);
+        if let Some(former) = former.filter(|_| self.format_level >= CYCLING_OWNERS) {
+            while owner.get() % OWNER_CYCLE != former.next().get() % OWNER_CYCLE {
+                owner = owner.next();
+            }
+        }
         self.header.last_owner = Some(owner);
         owner
     }
 
-    /// Creates a session for the claim.
-    fn open(&mut self, claim: Claim) -> Outcome {
+    /// Creates a session for the claim. `former` is the owner epoch of the session that it replaces.
+    fn open(&mut self, claim: Claim, former: Option<OwnerEpoch>) -> Outcome {
         self.header.last_session += 1;
-        let (owner, id) = (self.next_owner(), self.header.last_session);
+        let (owner, id) = (self.next_owner(former), self.header.last_session);
         let session = Session::new(Profile {
             holder: Some(claim.holder()),
             client: claim.client,

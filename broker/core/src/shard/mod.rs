@@ -38,7 +38,7 @@ pub use crate::subscriptions::Options;
 pub use acknowledge::REPEATED_QOS2;
 pub use awaiting::{BOUNDED_OVERLAP, COMMON_NOTES};
 pub use bodies::{Body, Expired};
-pub use claim::{ORDERED_CLAIMS, WITHDRAWN_SESSIONS};
+pub use claim::{CYCLING_OWNERS, ORDERED_CLAIMS, OWNER_CYCLE, WITHDRAWN_SESSIONS};
 pub use command::{
     Claim, Claimed, End, Enqueue, Entry, Join, Once, Operation, Outcome, Publication, SenderSeq, Subscribed,
     Subscription, WantRetained, Will,

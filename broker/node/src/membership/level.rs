@@ -38,7 +38,7 @@ struct Known {
 
 impl FormatLevel {
     /// Format level of this version; docs/design/replication.md lists what belongs to it. Versions without reports have 0.
-    pub(crate) const OWN: u32 = covey_core::shard::COMMON_NOTES;
+    pub(crate) const OWN: u32 = covey_core::shard::CYCLING_OWNERS;
     /// Retained writes have exactly-once keys.
     pub(crate) const RETAINED_KEYS: u32 = 1;
     /// Shards apply `Operation::DropExpired`.

@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use covey_codec::{PacketId, QoS, ReasonCode};
+use covey_core::shard::OWNER_CYCLE;
 use covey_mqtt::session::{Connected, Ended, Event, Message, Published, Session, Subscription};
 use futures::FutureExt as _;
 
-use crate::one_shard::{disconnect, single_node_with, subscribe, take};
+use crate::one_shard::{disconnect, single_node, single_node_with, subscribe, take};
 use crate::test_cluster::{TestCluster, delivery, filter, message, receive, until};
 
 const BROKEN: Ended = Ended { drop_will: false, expiry: None };
@@ -100,6 +101,38 @@ async fn what_a_member_leaves_behind_goes_to_another_one() {
         assert_eq!((payload, dup), (number.to_string(), number < 10), "{number}");
         second.session.acknowledge(packet);
     }
+}
+
+/// A client can send its PUBACKs on a later connection than the one that brought the messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_acknowledgements_remove_no_message_of_the_next_connection() {
+    let cluster = single_node().await;
+    let publisher = cluster.connect(0, "publisher", 0).await;
+    let mut first = cluster.connect(0, "member", 600).await;
+    first.session.subscribe(vec![filter(SHARE)]).await;
+    let mut former_packets = Vec::new();
+    // Enough for each packet id of the connection.
+    for number in 0..512 {
+        publish(&publisher.session, number..number + 1).await;
+        let (_, packet) = receive(&mut first).await;
+        first.session.acknowledge(packet);
+        former_packets.push(packet);
+    }
+    first.session.end(BROKEN);
+    // After these claims, the next owner epoch of the shard would select the same packet ids.
+    for number in 1..OWNER_CYCLE {
+        cluster.connect(0, &format!("other-{number}"), 0).await;
+    }
+    let mut second = cluster.connect(0, "member", 600).await;
+    publish(&publisher.session, 512..513).await;
+    assert_eq!(receive(&mut second).await.0, "512");
+    for packet in former_packets {
+        second.session.acknowledge(packet);
+    }
+    second.session.end(BROKEN);
+    let mut third = cluster.connect(0, "member", 600).await;
+    publish(&publisher.session, 513..514).await;
+    assert_eq!(receive(&mut third).await.0, "512", "the client has not acknowledged it");
 }
 
 /// Returns a member that has the messages 0 and 1 unacknowledged, another member, and a publisher.

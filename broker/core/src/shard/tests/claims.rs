@@ -85,6 +85,24 @@ fn a_withdrawn_claim_leaves_no_session_that_it_has_created_and_keeps_one_that_it
 }
 
 #[test]
+fn the_owner_epochs_of_a_session_differ_in_their_remainders_however_many_claims_lie_between_them() {
+    // A claim resumes a durable session, and replaces a transient one.
+    for expiry in [60, 0] {
+        let (mut shard, mut connections) = (Shard::default(), 1..);
+        shard.apply(Operation::Upgrade { level: CYCLING_OWNERS });
+        let mut owners = Vec::new();
+        for others in (0..OWNER_CYCLE).rev() {
+            for client in std::iter::once("c").chain((0..others).map(|_| "other")) {
+                owners.push((client, shard.claim(client, expiry, connections.next().unwrap()).owner.get()));
+            }
+        }
+        assert!(owners.is_sorted_by(|(_, earlier), (_, later)| earlier < later), "{owners:?}");
+        let own = owners.iter().filter(|(client, _)| *client == "c");
+        assert!(own.map(|(_, owner)| owner % OWNER_CYCLE).eq((1..OWNER_CYCLE).chain([0])), "{owners:?}");
+    }
+}
+
+#[test]
 fn only_a_claim_that_would_be_granted_takes_a_session_from_its_holder() {
     let of = |node, connection| {
         let Operation::Claim(claim) = claim("c", 60, connection) else { unreachable!() };

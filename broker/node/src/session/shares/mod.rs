@@ -2,7 +2,8 @@
 //! client has not acknowledged.
 //!
 //! Messages of shares have packet ids above those of other deliveries. The ids count per connection, since a message
-//! that the client does not acknowledge goes to another member.
+//! that the client does not acknowledge goes to another member. A client may still acknowledge it on its next connection, so each
+//! connection has its own range of ids (docs/adr/0100-packet-ids-of-shares.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, ReasonCode};
 use covey_core::capacity::Shrink as _;
-use covey_core::shard::{Join, Operation, ShareId};
+use covey_core::shard::{Join, OWNER_CYCLE, Operation, ShareId};
 use covey_mqtt::budget::Records;
 use covey_mqtt::session::{Event, Subscription};
 use covey_types::{InboxSeq, OwnerEpoch};
@@ -38,11 +39,12 @@ const LEFT_RECORDS: usize = 4;
 const RECORD_BYTES: usize = 128;
 /// Lowest packet id of a message of a share.
 const FIRST_PACKET: u16 = 49_152;
-/// Number of their packet ids.
-const PACKETS: u64 = 1 << 14;
-/// Distance of the first packet ids of successive connections. Near the golden section of [`PACKETS`], so that those of many
+/// Number of packet ids in the range of one connection.
+const PACKETS: u64 = (1 << 14) / OWNER_CYCLE;
+const _: () = assert!(MAX_UNACKNOWLEDGED as u64 <= PACKETS, "the search for a free packet id must end");
+/// Distance of the first packet ids of connections with the same range. Near the golden section of [`PACKETS`], so that those of many
 /// connections lie apart.
-const PACKET_STEP: u64 = 10_127;
+const PACKET_STEP: u64 = 317;
 
 /// Shares of one connection.
 #[derive(Debug)]
@@ -59,7 +61,9 @@ pub(super) struct Shares {
     unacknowledged: BTreeMap<PacketId, SharedMessage>,
     /// Number of those by their share. They all refer to this copy of its text.
     held: BTreeMap<Arc<str>, usize>,
-    /// Number from which the next packet id is derived.
+    /// Number of the connection's range of packet ids, below [`OWNER_CYCLE`].
+    range: u64,
+    /// Number from which the next packet id in that range is derived.
     next: u64,
     /// Set at the end of the connection. A request may still join or leave a share, but no messages are taken.
     is_closed: bool,
@@ -96,8 +100,6 @@ pub(super) struct SharedMessage {
 impl Shares {
     /// Returns the shares of a connection that has joined none, for a client with this Receive Maximum.
     pub(super) fn new(client: &str, receive_maximum: u16, owner: OwnerEpoch, records: Records) -> Self {
-        // Another part of the packet ids for each connection: a client may send a PUBACK for a message of the former one.
-        let next = owner.get().wrapping_mul(PACKET_STEP);
         let (joined, left, requested, unacknowledged, held) = Default::default();
         Self {
             receive_maximum,
@@ -106,7 +108,8 @@ impl Shares {
             requested,
             unacknowledged,
             held,
-            next,
+            range: owner.get() % OWNER_CYCLE,
+            next: (owner.get() / OWNER_CYCLE).wrapping_mul(PACKET_STEP),
             is_closed: false,
             text_bytes: 0,
             left_bytes: LEFT_RECORDS * (client.len() + RECORD_BYTES),
@@ -217,7 +220,8 @@ impl Shares {
     /// Returns the next packet id that is not in use.
     fn free_packet(&mut self) -> Option<PacketId> {
         loop {
-            let packet = PacketId::new(FIRST_PACKET + u16::try_from(self.next % PACKETS).ok()?)?;
+            let offset = self.range * PACKETS + self.next % PACKETS;
+            let packet = PacketId::new(FIRST_PACKET + u16::try_from(offset).ok()?)?;
             self.next = self.next.wrapping_add(1);
             if !self.unacknowledged.contains_key(&packet) {
                 return Some(packet);

@@ -36,6 +36,19 @@ fn packet_ids_lie_above_those_of_the_session_and_differ_from_the_former_connecti
 }
 
 #[test]
+fn successive_connections_of_a_session_share_no_packet_id_however_many_messages_they_get() {
+    let mut users = BTreeMap::new();
+    for owner in (1..=OWNER_CYCLE).map(|number| OwnerEpoch::new(number * (OWNER_CYCLE + 1))) {
+        let mut shares = new_shares(10, &[], owner);
+        for _ in 0..=PACKETS {
+            let packet = shares.free_packet().unwrap();
+            assert_eq!(*users.entry(packet).or_insert(owner), owner, "{packet:?}");
+        }
+    }
+    assert!(users.keys().map(|packet| packet.get()).eq(FIRST_PACKET..=u16::MAX));
+}
+
+#[test]
 fn a_client_that_acknowledges_nothing_has_a_bound() {
     let mut shares = new_shares(10, &[], OwnerEpoch::FIRST);
     let packet = packets(&mut shares, 256)[0];
