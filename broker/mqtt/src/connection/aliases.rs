@@ -85,9 +85,10 @@ pub(super) enum Alias {
 }
 
 impl SentAliases {
-    /// Creates an empty mapping for a client that accepts aliases from 1 to `maximum`; `None` if it accepts none.
-    pub(super) fn new(maximum: Option<u16>) -> Option<Box<Self>> {
-        let maximum = maximum.filter(|maximum| *maximum > 0)?.min(SENT_MAX);
+    /// Creates an empty mapping for a client that accepts aliases from 1 to `maximum`; `None` if it accepts none, or if the broker's own
+    /// maximum switches aliases off.
+    pub(super) fn new(maximum: Option<u16>, own_maximum: u16) -> Option<Box<Self>> {
+        let maximum = maximum.filter(|maximum| *maximum > 0 && own_maximum > 0)?.min(SENT_MAX);
         Some(Box::new(Self { topics: HashMap::new(), bytes: 0, maximum }))
     }
 

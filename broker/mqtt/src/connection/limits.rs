@@ -31,7 +31,7 @@ pub struct Limits {
     pub connect_bytes_max: usize,
     /// Publishes at QoS 1 and 2 that a client may have unacknowledged; never zero.
     pub receive_maximum: u16,
-    /// Highest topic alias that a client may use; 0 means none.
+    /// Highest topic alias that a client may use. With 0 the broker sends no aliases either.
     pub topic_alias_maximum: u16,
     /// Bytes of unanswered packets of a client, for publishes and for other requests each. Above it the connection is
     /// not read. At least `max_packet_size`, so that one packet is always accepted.

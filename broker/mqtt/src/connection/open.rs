@@ -197,7 +197,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         let filters = Filters::resumed(parts.filters);
         Box::new(Self {
             aliases: None,
-            sent_aliases: SentAliases::new(parts.accepts.topic_alias_maximum),
+            sent_aliases: SentAliases::new(parts.accepts.topic_alias_maximum, context.limits.topic_alias_maximum),
             pace: Pace::new(&context, parts.principal.name(), parts.peer, parts.seat),
             context,
             client_id: parts.client_id,

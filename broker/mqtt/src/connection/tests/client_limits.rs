@@ -6,8 +6,8 @@ use covey_codec::{Packet, QoS, ReasonCode};
 use super::client::{connect, id, publish, subscribe, text};
 use super::counts::Count;
 use super::deliver::{delivery, to_topic};
-use super::{Bench, SECOND, V5};
-use crate::connection::Rejected;
+use super::{Bench, SECOND, V5, limits};
+use crate::connection::{Limits, Rejected};
 use crate::session::Event;
 
 #[tokio::test(start_paused = true)]
@@ -121,4 +121,15 @@ async fn the_aliases_towards_a_client_take_few_bytes() {
         let Packet::Publish(arrived) = client.recv().await else { panic!("no message") };
         assert_eq!((arrived.topic.len(), arrived.properties.topic_alias), (length, alias));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_accepts_no_aliases_sends_none() {
+    let bench = Bench::with(Limits { topic_alias_maximum: 0, ..limits() });
+    let mut request = connect(V5);
+    request.properties.topic_alias_maximum = Some(10);
+    let mut client = bench.connect_with(request).await;
+    bench.fake.tell(to_topic("jobs", 1)).await;
+    let Packet::Publish(publish) = client.recv().await else { panic!("no message") };
+    assert_eq!((&*publish.topic, publish.properties.topic_alias), ("jobs", None));
 }
