@@ -79,6 +79,15 @@ impl MqttStr {
         self.0.is_empty()
     }
 
+    /// Returns whether the text has a control character or a noncharacter. A receiver may treat these "disallowed Unicode code points" as
+    /// malformed (1.5.4). The decoder does not.
+    #[inline]
+    pub fn has_disallowed_code_point(&self) -> bool {
+        // Without an early exit the compiler compares many bytes at a time.
+        let is_printable_ascii = self.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+        !is_printable_ascii && self.chars().any(|point| point.is_control() || is_noncharacter(point))
+    }
+
     /// Returns a copy with its own allocation, which keeps no read buffer alive.
     #[must_use]
     pub fn detached(&self) -> Self {
@@ -99,6 +108,11 @@ fn check(text: &str) -> Result<(), TextError> {
         return Err(TextError::Null);
     }
     Ok(())
+}
+
+/// Returns whether Unicode reserves the code point for internal use (The Unicode Standard, 23.7).
+fn is_noncharacter(point: char) -> bool {
+    matches!(point, '\u{fdd0}'..='\u{fdef}') || u32::from(point) & 0xfffe == 0xfffe
 }
 
 /// Returns whether the text contains U+0000.

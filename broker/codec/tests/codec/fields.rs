@@ -11,6 +11,14 @@ use crate::corpus::{On, decoder, read};
 
 const BOTH: [ProtocolVersion; 2] = [ProtocolVersion::V311, ProtocolVersion::V5];
 
+#[test]
+fn the_control_characters_and_the_66_noncharacters_are_disallowed_and_nothing_else_1_5_4() {
+    let is_disallowed = |point: &char| text(&format!("a/{point}")).has_disallowed_code_point();
+    let found: Vec<u32> = ('\u{1}'..=char::MAX).filter(is_disallowed).map(u32::from).collect();
+    let ends_of_planes = (0..=16).flat_map(|plane| [(plane << 16) + 0xfffe, (plane << 16) + 0xffff]);
+    assert_eq!(found, (1..=0x1f).chain(0x7f..=0x9f).chain(0xfdd0..=0xfdef).chain(ends_of_planes).collect::<Vec<_>>());
+}
+
 fn text(text: &str) -> MqttStr {
     MqttStr::new(text).unwrap()
 }

@@ -62,5 +62,7 @@ pub(super) fn response_information(
         "{clientId}" => Some(client_id).filter(is_level),
         _ => Some(level),
     });
-    MqttStr::try_from(levels.collect::<Option<Vec<_>>>()?.join("/")).ok()
+    let information = MqttStr::try_from(levels.collect::<Option<Vec<_>>>()?.join("/")).ok();
+    // The broker would refuse it as a response topic.
+    information.filter(|information| !information.has_disallowed_code_point())
 }

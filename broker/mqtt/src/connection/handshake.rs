@@ -19,6 +19,7 @@ use super::auth::{Handshake, Login};
 use super::close::{Refusal, Rejected};
 use super::connack::{connack, missed_messages, response_information};
 use super::denials::WillHead;
+use super::forwarded;
 use super::guard::{Denial, Guard, Principal};
 use super::keep_alive::KeepAlive;
 use super::open::{Accepts, Connection, Parts};
@@ -200,6 +201,9 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     drop(take_slot()?);
     let (client_id, assigned) = client_id(connect)?;
     tracing::Span::current().record("client_id", tracing::field::display(for_log(&client_id)));
+    if let Some(Err(detail)) = connect.will.as_ref().map(forwarded::check_will) {
+        return Err(Refusal::answered(ReasonCode::MalformedPacket, version, format!("will: {detail}")));
+    }
     // Subscribed before the rules are read, so that no change of them is missed.
     let mut revision = context.guard.revision();
     let login = unless_evicted(handshake.authenticate(connect, &client_id, context), arrival);

@@ -9,6 +9,7 @@ use covey_contract::access::OnDenial;
 use futures::FutureExt;
 
 use super::close::{Closed, Ending};
+use super::forwarded;
 use super::guard::{Denied, Guard, Principal};
 use super::open::Connection;
 use super::pace::Kind;
@@ -76,6 +77,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 
     fn on_publish(&mut self, publish: Publish, size: usize) -> Result<(), Ending> {
+        forwarded::check_publish(&publish)
+            .map_err(|detail| Ending::told(Closed::ProtocolError, ReasonCode::MalformedPacket, detail))?;
         let Publish { qos, retain, packet_id, mut properties, payload, topic, dup } = publish;
         let topic = match properties.topic_alias.take() {
             Some(alias) => {

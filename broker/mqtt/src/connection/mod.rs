@@ -31,6 +31,7 @@ mod denials;
 mod drain;
 mod filters;
 mod flapping;
+mod forwarded;
 mod goodbye;
 mod guard;
 mod handshake;

@@ -15,6 +15,7 @@ async fn response_information_comes_on_request_if_the_names_are_levels_3_1_2_28(
         ("c", Some(false), None),
         ("c", None, None),
         ("a/#", Some(true), None),
+        ("a\tb", Some(true), None),
         (&long, Some(true), None),
     ] {
         let response_information = Some("replies/{username}/{clientId}".into());

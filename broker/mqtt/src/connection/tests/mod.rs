@@ -10,6 +10,7 @@ mod eviction;
 mod exchanges;
 mod fake;
 mod flush;
+mod forwarded;
 mod handshake;
 mod hints;
 mod late_turns;
