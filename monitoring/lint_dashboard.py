@@ -41,6 +41,11 @@ def filled(expr):
     return re.sub(r"\$\{?(\w+)\}?", lambda found: VALUES[found[1]], expr)
 
 
+def queries(dashboard):
+    """Returns all queries of a dashboard, with the variables replaced."""
+    return [filled(target["expr"]) for panel in panels(dashboard) for target in panel["targets"]]
+
+
 def query_faults(expr, variables):
     selected = [("namespace", "namespace"), ("cluster", "mqtt_cluster")] if "cluster" in variables else []
     for name, matchers in METRIC.findall(expr):
@@ -120,8 +125,7 @@ def template_faults(dashboard):
 
 
 def syntax_faults(dashboard):
-    queries = [target["expr"] for panel in panels(dashboard) for target in panel["targets"]]
-    rules = [{"record": f"q{number}", "expr": filled(expr)} for number, expr in enumerate(queries)]
+    rules = [{"record": f"q{number}", "expr": expr} for number, expr in enumerate(queries(dashboard))]
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
         json.dump({"groups": [{"name": "queries", "rules": rules}]}, file)
         file.flush()

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 
 use crate::certificates::Authority;
 
-/// The uid of the Unix user `nobody`. Database servers refuse to run as root, so the tests start them with this uid.
+/// Unprivileged user id under which the tests start database servers. The servers refuse to run as root.
 const NOBODY: u32 = 65_534;
 /// Time in which a server accepts connections.
 const START: Duration = Duration::from_mins(1);
