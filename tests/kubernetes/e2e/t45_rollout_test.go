@@ -99,8 +99,9 @@ func survives(s *scenario, f fault) {
 	survivors := slices.DeleteFunc([]string{s.cluster + "-0", s.cluster + "-1", s.cluster + "-2"}, func(name string) bool { return name == victim })
 	twoServe(s, survivors, before)
 
-	kill(s, survivors[0])
+	killed := kill(s, survivors[0])
 	evictionIsRefused(s, survivors[0])
+	restarted(s, survivors[0], killed)
 	twoServe(s, survivors, before)
 	fence(s, survivors[1], func() {
 		// Both are unready now, and both are needed.
@@ -167,15 +168,27 @@ func twoServe(s *scenario, survivors []string, before map[string]string) {
 	})
 }
 
-// kill kills the broker or operator of a pod with SIGKILL.
-func kill(s *scenario, pod string) {
+// kill kills the broker or operator of a pod with SIGKILL, and returns the id of that process.
+func kill(s *scenario, pod string) int {
 	s.Helper()
-	signal(s, pod, syscall.SIGKILL)
+	return signal(s, pod, syscall.SIGKILL)
 }
 
-// signal sends a signal to the broker or operator of a pod. It waits for the process: the kubelet restarts one that was killed
+// restarted waits until the kubelet has replaced a killed process. If it has done so in that pod before, it backs off first.
+func restarted(s *scenario, pod string, killed int) {
+	s.Helper()
+	took := s.eventually(time.Minute, pod+" has a new process", func() error {
+		if found := processesOf(s, pod); len(found) != 1 || found[0] == killed {
+			return fmt.Errorf("it has the processes %v", found)
+		}
+		return nil
+	})
+	s.Logf("%s restarted after %v", pod, took.Round(time.Second))
+}
+
+// signal sends a signal to the broker or operator of a pod, and returns its id. It waits for the process: the kubelet restarts one that was killed
 // a moment ago after a pause. No other scenario has pods of these names.
-func signal(s *scenario, pod string, signal syscall.Signal) {
+func signal(s *scenario, pod string, signal syscall.Signal) int {
 	s.Helper()
 	var found []int
 	s.eventually(time.Minute, pod+" has one process", func() error {
@@ -187,6 +200,7 @@ func signal(s *scenario, pod string, signal syscall.Signal) {
 	if err := syscall.Kill(found[0], signal); err != nil {
 		s.Fatal(err)
 	}
+	return found[0]
 }
 
 // processesOf returns the process ids of a pod's broker or operator. A broker has the name of the pod among its arguments, an
