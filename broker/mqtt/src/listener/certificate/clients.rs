@@ -12,6 +12,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, Error};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
+use super::revocation::is_about_a_list;
 use crate::listener::certificate_names;
 
 /// The certificate that a client has presented, and that the listener has accepted.
@@ -53,14 +54,11 @@ impl Trust {
 
     /// Returns what is wrong with the certificate itself; `None` also if only its revocation list cannot be used.
     fn objection(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<CertificateError> {
-        use CertificateError::{ExpiredRevocationList, ExpiredRevocationListContext, UnknownRevocationStatus};
         let (own, intermediates) = chain.split_first()?;
-        let Err(Error::InvalidCertificate(error)) = self.verifier.verify_client_cert(own, intermediates, now) else {
-            return None;
-        };
-        let is_of_list =
-            matches!(error, UnknownRevocationStatus | ExpiredRevocationList | ExpiredRevocationListContext { .. });
-        (!is_of_list).then_some(error)
+        match self.verifier.verify_client_cert(own, intermediates, now).err().filter(|error| !is_about_a_list(error))? {
+            Error::InvalidCertificate(error) => Some(error),
+            _ => None,
+        }
     }
 }
 

@@ -182,8 +182,8 @@ impl Certificate {
     /// Returns how many certificates of connected clients the present files refuse, of those that other files have accepted.
     fn verify_clients(&self) -> usize {
         self.0.clients.prune();
-        // A list that has ended is judged for each chain, so that the lists of other authorities still count.
-        let used = self.0.slots.iter().find_map(Slot::used).filter(|used| !used.lists.is_forged);
+        // A list that has ended or is forged is judged for each chain, so that other authorities and their lists still count.
+        let used = self.0.slots.iter().find_map(Slot::used);
         used.map_or(0, |used| self.0.clients.verify(&used.trust, UnixTime::now()))
     }
 

@@ -2,7 +2,8 @@
 //! so that the status can say why.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,11 +11,13 @@ use parking_lot::Mutex;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientCertVerifierBuilder, VerifierBuilderError};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    CertRevocationListError, CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use tokio::time::Instant;
 use x509_parser::error::X509Error;
-use x509_parser::oid_registry::OID_X509_EXT_ISSUER_DISTRIBUTION_POINT;
+use x509_parser::oid_registry::{OID_X509_EXT_CRL_DISTRIBUTION_POINTS, OID_X509_EXT_ISSUER_DISTRIBUTION_POINT};
 use x509_parser::revocation_list::CertificateRevocationList;
 use x509_parser::time::ASN1Time;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
@@ -28,7 +31,7 @@ pub(super) struct Lists {
     /// Earliest end of a list; `None` without lists.
     end: Option<ASN1Time>,
     /// Whether a list names a trusted authority that has not signed it.
-    pub(super) is_forged: bool,
+    is_forged: bool,
     /// Whether two different lists cover the same certificates.
     has_rivals: bool,
     /// When a certificate was last refused because no list covers it. The files do not show that: clients bring their intermediates.
@@ -63,10 +66,19 @@ impl Lists {
     ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
         // webpki takes the first list that has the name of the issuer.
         lists.sort_by_cached_key(|der| Reverse(parse_x509_crl(der).ok().map(|(_, list)| list.last_update())));
+        let own_only = |builder: ClientCertVerifierBuilder| {
+            builder.only_check_end_entity_revocation().enforce_revocation_expiration()
+        };
+        let both = |list| {
+            let builder = builder.clone().with_crls([list]).allow_unknown_revocation_status();
+            [builder.clone().build(), own_only(builder).build()]
+        };
+        let partitions = partitions(&lists).into_iter().flat_map(both).collect::<Result<_, _>>()?;
+        let without_lists = builder.clone().build()?;
         let builder = builder.with_crls(lists);
-        let own = builder.clone().only_check_end_entity_revocation().enforce_revocation_expiration().build()?;
+        let own = own_only(builder.clone()).build()?;
         let chain = builder.allow_unknown_revocation_status().build()?;
-        Ok(Arc::new(Verifier { own, chain, uncovered: Arc::clone(&self.uncovered) }))
+        Ok(Arc::new(Verifier { own, chain, partitions, without_lists, uncovered: Arc::clone(&self.uncovered) }))
     }
 
     /// Returns why clients are refused at present, or may be; `None` if the lists are valid.
@@ -94,13 +106,61 @@ fn scope(list: &CertificateRevocationList<'_>) -> (Vec<u8>, Option<Vec<u8>>) {
     (list.issuer().as_raw().to_vec(), point.map(|point| point.value.to_vec()))
 }
 
+/// Returns the first list of each scope, for the authorities whose lists have several scopes.
+fn partitions(lists: &[CertificateRevocationListDer<'static>]) -> Vec<CertificateRevocationListDer<'static>> {
+    let mut by_issuer = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for der in lists {
+        let Ok((_, list)) = parse_x509_crl(der) else { continue };
+        let (issuer, point) = scope(&list);
+        by_issuer.entry(issuer).or_default().entry(point).or_insert(der);
+    }
+    by_issuer.into_values().filter(|scopes| scopes.len() > 1).flat_map(BTreeMap::into_values).cloned().collect()
+}
+
+/// Returns whether a certificate says on which list its revocation would be (RFC 5280, 4.2.1.13).
+fn names_its_list(certificate: &CertificateDer<'_>) -> bool {
+    parse_x509_certificate(certificate).is_ok_and(|(_, certificate)| {
+        certificate.extensions().iter().any(|extension| extension.oid == OID_X509_EXT_CRL_DISTRIBUTION_POINTS)
+    })
+}
+
+/// Returns whether a chain was refused because a list is missing, has ended or is forged.
+pub(super) fn is_about_a_list(error: &Error) -> bool {
+    use CertificateError::{ExpiredRevocationList, ExpiredRevocationListContext, UnknownRevocationStatus};
+    matches!(
+        error,
+        Error::InvalidCertRevocationList(_)
+            | Error::InvalidCertificate(
+                UnknownRevocationStatus | ExpiredRevocationList | ExpiredRevocationListContext { .. }
+            )
+    )
+}
+
 /// Demands a list for the certificate of a client, and checks an intermediate if its issuer has one, even one that has ended. rustls alone
 /// either demands lists for the whole chain, or ignores the revocation of intermediates.
 #[derive(Debug)]
 struct Verifier {
     own: Arc<dyn ClientCertVerifier>,
     chain: Arc<dyn ClientCertVerifier>,
+    /// The same two for each of the [`partitions`].
+    partitions: Vec<Arc<dyn ClientCertVerifier>>,
+    without_lists: Arc<dyn ClientCertVerifier>,
     uncovered: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Verifier {
+    /// Returns the verifiers that a chain has to pass. The partitions are last, so that a certificate of an unknown authority causes no
+    /// work for each of them.
+    fn required_for(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> impl Iterator<Item = &Arc<dyn ClientCertVerifier>> {
+        let chain = (!intermediates.is_empty()).then_some(&self.chain);
+        // For a certificate that names no list webpki reads only the first one of the issuer, although any of them may have it.
+        let needs_partitions = !self.partitions.is_empty() && !once(own).chain(intermediates).all(names_its_list);
+        chain.into_iter().chain([&self.own]).chain(needs_partitions.then_some(&self.partitions).into_iter().flatten())
+    }
 }
 
 impl ClientCertVerifier for Verifier {
@@ -110,16 +170,25 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // First, since a revoked intermediate may have no list any more, and a missing list disconnects nobody.
-        if !intermediates.is_empty() {
-            self.chain.verify_client_cert(own, intermediates, now)?;
-        }
-        self.own.verify_client_cert(own, intermediates, now).inspect_err(|error| {
-            // webpki looks for the list after it has checked the signatures, so the certificate is of a trusted authority.
-            if *error == Error::InvalidCertificate(CertificateError::UnknownRevocationStatus) {
-                *self.uncovered.lock() = Some(Instant::now());
+        // An unusable list disconnects nobody, so it must not hide a revocation on another list.
+        let mut unusable = None;
+        for verifier in self.required_for(own, intermediates) {
+            match verifier.verify_client_cert(own, intermediates, now) {
+                Ok(_) => {}
+                Err(error) if is_about_a_list(&error) => unusable = unusable.or(Some(error)),
+                // Of two authorities with one name, webpki reports the error of the first, which may not be the issuer.
+                Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
+                    self.without_lists.verify_client_cert(own, intermediates, now)?;
+                    unusable = unusable.or(Some(CertRevocationListError::BadSignature.into()));
+                }
+                Err(error) => return Err(error),
             }
-        })
+        }
+        // webpki looks for the list after it has checked the signatures, so the certificate is of a trusted authority.
+        if unusable == Some(CertificateError::UnknownRevocationStatus.into()) {
+            *self.uncovered.lock() = Some(Instant::now());
+        }
+        unusable.map_or(Ok(ClientCertVerified::assertion()), Err)
     }
 
     fn client_auth_mandatory(&self) -> bool {

@@ -1,8 +1,9 @@
 //! Handshakes with certificates that the test makes and replaces.
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer, KeyIdMethod, KeyPair,
-    KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CrlDistributionPoint,
+    CrlIssuingDistributionPoint, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+    date_time_ymd,
 };
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, HandshakeKind, SignatureScheme};
@@ -61,11 +62,20 @@ impl Authority {
     }
 
     fn revoking_during(&self, serial: u64, years: std::ops::Range<i32>) -> String {
+        self.list(serial, years, None)
+    }
+
+    /// Returns a revocation list. With `uri` it is one partition of the lists of this authority.
+    fn list(&self, serial: u64, years: std::ops::Range<i32>, uri: Option<&str>) -> String {
+        let partition = |uri: &str| CrlIssuingDistributionPoint {
+            distribution_point: CrlDistributionPoint { uris: vec![uri.to_owned()] },
+            scope: None,
+        };
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(years.start, 1, 1),
             next_update: date_time_ymd(years.end, 1, 1),
             crl_number: SerialNumber::from(1),
-            issuing_distribution_point: None,
+            issuing_distribution_point: uri.map(partition),
             revoked_certs: vec![RevokedCertParams {
                 serial_number: SerialNumber::from(serial),
                 revocation_time: date_time_ymd(2020, 1, 1),
@@ -412,4 +422,63 @@ async fn a_client_that_is_refused_because_its_authority_has_no_list_is_a_problem
     it.load(&[it.root.revoking(REVOKED, 2999), other.revoking(REVOKED, 2999)]);
     assert!(it.admits(&other, 1).await);
     assert_eq!(it.listener.status().problem, "");
+}
+
+#[test]
+fn a_forged_list_keeps_no_client_that_other_files_refuse() {
+    let (namesake, other, removed) = (Authority::new(), Authority::named("other"), Authority::named("removed"));
+    let strict = Strict::new(&format!("{}{}{}", namesake.pem, other.pem, removed.pem));
+    let first = strict.listener.material(None).unwrap();
+    let clients = [(&strict.root, 1), (&namesake, 1), (&other, 1), (&other, REVOKED), (&removed, 1)]
+        .map(|(issuer, serial)| strict.listener.track(&chain_of(issuer, serial).cert, &first));
+    let kept = format!("{}{}{}", strict.root.pem, namesake.pem, other.pem);
+    std::fs::write(strict.folder.path().join(names::CLIENT_CA), kept).unwrap();
+    strict.load(&[Authority::new().revoking(1, 2999), other.revoking(REVOKED, 2999)]);
+    strict.listener.verify_clients();
+    assert_eq!(clients.map(|client| client.refusal().is_some()), [false, false, false, true, true]);
+}
+
+#[tokio::test]
+async fn a_certificate_that_names_no_list_is_looked_up_in_every_partition() {
+    let strict = Strict::new("");
+    let (root, newer) = (&strict.root, strict.root.list(8, 2021..2999, Some("http://crl.example.org/2")));
+    for older in [None, Some("http://crl.example.org/1")] {
+        strict.load(&[newer.clone(), root.list(REVOKED, 2020..2999, older)]);
+        assert!(!strict.admits(root, REVOKED).await, "{older:?}");
+        assert!(!strict.admits(root, 8).await && strict.admits(root, 1).await, "{older:?}");
+        assert_eq!(strict.listener.status().problem, "");
+    }
+}
+
+#[tokio::test]
+async fn an_unusable_list_admits_nobody_and_hides_no_revocation_on_another_one() {
+    let strict = Strict::new("");
+    let (root, forger, intermediate) = (&strict.root, Authority::new(), strict.root.intermediate(2));
+    let first = strict.listener.material(None).unwrap();
+    let (one, two) = (Some("http://crl.example.org/1"), Some("http://crl.example.org/2"));
+    for (what, issuer, lists) in [
+        ("forged, newer", root, [forger.list(8, 2021..2999, one), root.list(REVOKED, 2020..2999, two)]),
+        ("forged, older", root, [forger.list(8, 2019..2999, one), root.list(REVOKED, 2020..2999, two)]),
+        ("ended, newer", root, [root.list(8, 2021..2022, one), root.list(REVOKED, 2020..2999, two)]),
+        ("ended, older", root, [root.list(8, 2019..2022, one), root.list(REVOKED, 2020..2999, two)]),
+        ("forged, of the root", &intermediate, [forger.revoking(8, 2999), intermediate.revoking(REVOKED, 2999)]),
+    ] {
+        let clients = [1, REVOKED].map(|serial| strict.listener.track(&chain_of(issuer, serial).cert, &first));
+        strict.load(&lists);
+        strict.listener.verify_clients();
+        assert_eq!(clients.map(|client| client.refusal().is_some()), [false, true], "{what}");
+        assert!(!strict.admits(issuer, 1).await, "{what}");
+    }
+}
+
+#[tokio::test]
+async fn a_partition_that_has_ended_still_revokes_an_intermediate_and_refuses_no_other() {
+    let strict = Strict::new("");
+    let (root, kept, revoked) = (&strict.root, strict.root.intermediate(2), strict.root.intermediate(REVOKED));
+    let of_root =
+        [root.revoking_during(8, 2021..2999), root.list(REVOKED, 2020..2022, Some("http://crl.example.org/1"))];
+    for (intermediate, is_admitted) in [(kept, true), (revoked, false)] {
+        strict.load(&[of_root.concat(), intermediate.revoking(8, 2999)]);
+        assert_eq!(strict.admits(&intermediate, 1).await, is_admitted);
+    }
 }
