@@ -350,6 +350,10 @@ impl Outgoing {
 impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<IO> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { io, incoming, outgoing } = self.get_mut();
+        // Frames cannot be found behind a bad one. After its shutdown the caller only discards what arrives, which prevents a reset.
+        if outgoing.is_closed && outgoing.status.is_some() {
+            return Pin::new(io).poll_read(cx, out);
+        }
         let before = out.filled().len();
         let mut without_data = 0;
         while out.filled().len() == before && !incoming.is_closed {

@@ -173,6 +173,16 @@ async fn frames_that_are_not_mqtt_end_the_connection() {
 }
 
 #[tokio::test]
+async fn what_follows_a_bad_frame_can_be_discarded_after_the_shutdown() {
+    let (mut client, mut server) = connected(1024).await;
+    client.send(Message::text("hello")).await.unwrap();
+    server.read_u8().await.unwrap_err();
+    server.shutdown().await.unwrap();
+    let _discarding = tokio::spawn(async move { server.read_to_end(&mut vec![]).await });
+    client.send(Message::binary(payload(10_000))).await.expect("the server reads until the client closes");
+}
+
+#[tokio::test]
 async fn requests_for_something_else_are_refused() {
     let settings = Settings { path: "/mqtt".into(), origins: vec!["https://shop.example.org".into()] };
     let (mqtt, own) = (("sec-websocket-protocol", "chat, mqtt"), ("origin", "https://shop.example.org"));
