@@ -49,8 +49,7 @@ impl LeaderContext for NodeLeaderContext {
         let (raft, command) = (self.raft.clone(), command.encode());
         Box::pin(async move {
             loop {
-                let proposed = raft.propose_at_leader(GroupId::META, command.clone());
-                if let Ok(Ok(response)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await {
+                if let Some(response) = raft.propose_within(GroupId::META, command.clone(), PROPOSE_TIMEOUT).await {
                     raft.await_applied(GroupId::META, response.index).await;
                     let done = Answer::decode(&response.bytes) == Some(Answer::Done);
                     return done.then_some(response.index);

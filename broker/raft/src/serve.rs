@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use covey_contract::proto;
@@ -14,7 +15,7 @@ use tonic::Status;
 use super::RaftGroups;
 use super::group::Group;
 use super::leadership::unless_replaced;
-use super::network::{KIND_COALESCED, forward, server};
+use super::network::{KIND_COALESCED, forward, server, transfer_time};
 use super::types::{ProposeError, Purpose, ReadError, Response};
 
 fn group_id(group: u32) -> GroupId {
@@ -135,6 +136,14 @@ impl RaftGroups {
             }
             Err(ProposeError::NotLeader(next))
         })
+    }
+
+    /// Proposes a command as [`propose_at_leader`](Self::propose_at_leader) does, and waits for `patience` and for two
+    /// [transfers](transfer_time) of the command: to the leader, and from there to a follower. Returns `None` if the command was
+    /// refused or its fate is unknown.
+    pub async fn propose_within(&self, id: GroupId, command: Bytes, patience: Duration) -> Option<Response> {
+        let limit = patience + 2 * transfer_time(command.len());
+        tokio::time::timeout(limit, self.propose_at_leader(id, command)).await.ok()?.ok()
     }
 
     /// Returns a read index, from here or from the leader, following its hints; each node is asked once.

@@ -399,9 +399,7 @@ impl RetainedMessages {
     async fn commit_time(&self, jobs: &mpsc::UnboundedReceiver<Job>) {
         while self.raft.leadership(GroupId::RETAINED).borrow().ours && jobs.is_empty() && self.is_time_due() {
             let entry = self.entry(Vec::new(), Limits::now(&self.replica)).await;
-            let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry);
-            let committed = tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await;
-            if !matches!(committed, Ok(Ok(_))) {
+            if self.raft.propose_within(GroupId::RETAINED, entry, PROPOSE_TIMEOUT).await.is_none() {
                 return;
             }
         }
@@ -433,9 +431,7 @@ impl RetainedMessages {
         while !shutdown.is_cancelled() && self.numbers.lock().0 == Some(epoch) {
             let writes: Vec<Write> = batch.iter().map(|job| job.write.clone()).collect();
             let entry = self.entry(writes, limits).await;
-            let limit = PROPOSE_TIMEOUT + covey_raft::transfer_time(entry.len());
-            let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry);
-            if let Ok(Ok(response)) = tokio::time::timeout(limit, proposed).await {
+            if let Some(response) = self.raft.propose_within(GroupId::RETAINED, entry, PROPOSE_TIMEOUT).await {
                 let outcomes: Vec<Outcome> = postcard::from_bytes(&response.bytes).unwrap_or_default();
                 for (Job { answer, .. }, outcome) in batch.into_iter().zip(outcomes) {
                     // Live copies of a repetition must not count as newer than what was stored in between.

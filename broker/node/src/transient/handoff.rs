@@ -18,7 +18,7 @@ use covey_peer::Pool;
 use covey_raft::{Purpose, RaftGroups};
 use covey_types::{GroupId, Knob, NodeEpoch, NodeId};
 use futures::future::{BoxFuture, OptionFuture};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{Filters, Incoming, Outgoing, Peers};
@@ -213,8 +213,7 @@ impl Handoff {
 
     /// Returns the log index of a command; `None` if meta has refused it or has not answered.
     async fn commit(&self, command: &Command) -> Option<u64> {
-        let proposal = self.raft.propose_at_leader(GroupId::META, command.encode());
-        let response = timeout(PROPOSE_TIMEOUT, proposal).await.ok()?.ok()?;
+        let response = self.raft.propose_within(GroupId::META, command.encode(), PROPOSE_TIMEOUT).await?;
         if Answer::decode(&response.bytes) == Some(Answer::Done) {
             return Some(response.index);
         }

@@ -75,6 +75,16 @@ async fn a_hint_outlives_its_sender_and_is_deleted_after_its_delivery() {
     until("the hint is deleted", || scene.hint_bytes(1) + scene.hint_bytes(2) == 0).await;
 }
 
+/// The hint takes more than 3 s to the leader of meta, and as long from there to a follower.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_hint_is_stored_over_slow_links() {
+    let scene = Scene::new(|_| ()).await;
+    let publisher = scene.cluster.admit(1, request("far from meta", 0)).await;
+    scene.cluster.links().throttle(300_000);
+    scene.cluster.links().cut(1, 2);
+    assert_eq!(publish(&publisher.session, message("state", &"x".repeat(1_000_000))).await, Published::Accepted);
+}
+
 /// The publisher moves to a node that has applied the hint, or to its receiver, which knows nothing of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_connection_of_a_publisher_does_not_overtake_its_hints() {
