@@ -14,6 +14,8 @@ pub(crate) const WINDOW_BYTES: Knob = Knob::new(8 << 20, 4 << 10);
 pub(crate) const LARGE_BYTES: Knob = Knob::new(4 << 10, 0);
 /// Bytes of a shard's window that large messages may take (docs/adr/0062-short-queues.md).
 pub(crate) const LARGE_WINDOW_BYTES: Knob = Knob::new(1 << 20, 1 << 10);
+/// Bytes of a node's unanswered withdrawals of claims above which it sends that shard no further claim: about as many as a leader has in flight.
+pub(crate) const WITHDRAWAL_WINDOW_BYTES: Knob = Knob::new(512 << 10, 0);
 /// Bytes of the unanswered SUBSCRIBEs and UNSUBSCRIBEs of a node's durable sessions above which their clients may not send far ahead:
 /// about 1,000 filters.
 pub(crate) const REQUEST_WINDOW_BYTES: usize = 160 << 10;

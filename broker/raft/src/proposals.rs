@@ -4,12 +4,15 @@
 //! soon as a majority answers. It also accepts commands in a later term, after another leader has removed earlier ones.
 //! Invariant: the committed commands of a pipeline are a prefix of those that it has proposed.
 
+use std::collections::VecDeque;
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use covey_types::{GroupId, Knob};
+use futures::FutureExt as _;
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use tokio::sync::{mpsc, oneshot};
 
@@ -51,6 +54,17 @@ pub(super) struct Proposal {
     pub(super) answer: oneshot::Sender<Written>,
 }
 
+impl Proposal {
+    /// Returns whether it is left out if its caller gives up. The commands of a pipeline must have no gap.
+    fn is_dispensable(&self) -> bool {
+        self.pipeline.is_none() && self.command.len() >= LARGE_COMMAND.get()
+    }
+
+    fn is_needed(&self) -> bool {
+        !(self.is_dispensable() && self.answer.is_closed())
+    }
+}
+
 impl RaftGroups {
     /// Returns a new pipeline for the term in which this node leads the group.
     pub fn pipeline(&self, group: GroupId, term: u64) -> Pipeline {
@@ -80,13 +94,17 @@ pub(super) async fn run(
     quiescence: Arc<Quiescence>,
     mut queue: mpsc::UnboundedReceiver<Proposal>,
 ) {
-    while let Some(Proposal { command, pipeline, mut answer }) = queue.recv().await {
-        tokio::select! {
-            biased;
-            () = backlog.room() => {}
-            // Its caller has timed out and may propose it again. The commands of a pipeline must have no gap.
-            () = answer.closed(), if pipeline.is_none() && command.len() >= LARGE_COMMAND.get() => continue,
+    let mut waiting = VecDeque::new();
+    loop {
+        if waiting.is_empty() {
+            waiting.shrink_to(1);
+            let Some(proposal) = queue.recv().await else { return };
+            waiting.push_back(proposal);
         }
+        if backlog.room().now_or_never().is_none() {
+            await_room(&backlog, &mut queue, &mut waiting).await;
+        }
+        let Some(Proposal { command, pipeline, answer }) = waiting.pop_front() else { continue };
         quiescence.wake().await;
         let is_running = if let Some(pipeline) = pipeline {
             write_in(&raft, pipeline, command, answer).await
@@ -97,6 +115,28 @@ pub(super) async fn run(
         if !is_running {
             // Queued commands were never submitted, but for their callers their fate is unknown.
             return;
+        }
+    }
+}
+
+/// Waits until the backlog has room, and moves the queued commands to `waiting` meanwhile. Removes the large commands whose callers have
+/// timed out: each caller proposes its command again, so the copies would grow without a bound.
+async fn await_room(
+    backlog: &Backlog,
+    queue: &mut mpsc::UnboundedReceiver<Proposal>,
+    waiting: &mut VecDeque<Proposal>,
+) {
+    let mut room = pin!(backlog.room());
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut room => return waiting.retain(Proposal::is_needed),
+            Some(next) = queue.recv() => {
+                if next.is_dispensable() {
+                    waiting.retain(Proposal::is_needed);
+                }
+                waiting.push_back(next);
+            }
         }
     }
 }

@@ -180,6 +180,8 @@ struct Inner {
     rejected: ArcSwapOption<(u64, String)>,
     /// Held while a document is read and compiled. Only blocking threads take it.
     loading: Mutex<Loading>,
+    /// Held by the call whose thread has `loading` or waits for it. A thread cannot be cancelled, so the other calls wait here.
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// State of document loading.
@@ -229,6 +231,7 @@ impl Access {
             denials: Denials::default(),
             rejected: ArcSwapOption::empty(),
             loading: Mutex::default(),
+            turn: Arc::default(),
         };
         let access = Self { inner: Arc::new(inner), accepted: Credentials::ALL.into() };
         let mut loading = access.inner.loading.lock();
@@ -255,11 +258,9 @@ impl Access {
             pause = POLL;
             self.inner.passwords.release();
             self.inner.denials.release(jiff::Timestamp::now());
-            let inner = self.inner.clone();
-            let look = tokio::task::spawn_blocking(move || {
-                let mut loading = inner.loading.lock();
-                inner.look_at_mount(&mut loading);
-                inner.look_at_bans(&mut loading);
+            let look = self.load(|inner, loading| {
+                inner.look_at_mount(loading);
+                inner.look_at_bans(loading);
             });
             if let Err(error) = look.await {
                 warn!(%error, "failed to read the access secret, the rules in force stay");
@@ -270,10 +271,7 @@ impl Access {
     /// Enforces the JSON document if it compiles and its revision is higher than the one in force. Returns the
     /// resulting status.
     pub async fn apply(&self, json: Bytes) -> AccessStatus {
-        let inner = self.inner.clone();
-        let apply = tokio::task::spawn_blocking(move || {
-            inner.consider(&mut inner.loading.lock(), Candidate::parse(&json), Keep::Yes);
-        });
+        let apply = self.load(move |inner, loading| inner.consider(loading, Candidate::parse(&json), Keep::Yes));
         if let Err(error) = apply.await {
             warn!(%error, "failed to apply an access document, the rules in force stay");
         }
@@ -283,18 +281,29 @@ impl Access {
     /// Enforces the document that the changes make of the enforced one. Changes nothing if another document is enforced, or
     /// if the result is not the document that was meant; then the whole document is needed. Returns the resulting status.
     pub async fn apply_changes(&self, changes: AccessChanges) -> AccessStatus {
-        let inner = self.inner.clone();
-        let apply = tokio::task::spawn_blocking(move || {
-            let mut loading = inner.loading.lock();
+        let apply = self.load(move |inner, loading| {
             let present = inner.users.load_full();
             if let Some(candidate) = present.and_then(|users| Candidate::changed(&users, &changes)) {
-                inner.consider(&mut loading, candidate, Keep::Yes);
+                inner.consider(loading, candidate, Keep::Yes);
             }
         });
         if let Err(error) = apply.await {
             warn!(%error, "failed to apply changes of access, the rules in force stay");
         }
         self.status()
+    }
+
+    /// Runs a step of loading on a blocking thread, after the earlier ones. Fails if the step panics.
+    async fn load(
+        &self,
+        step: impl FnOnce(&Inner, &mut Loading) + Send + 'static,
+    ) -> Result<(), tokio::task::JoinError> {
+        let (inner, turn) = (self.inner.clone(), self.inner.turn.clone().lock_owned().await);
+        let run = move || {
+            step(&inner, &mut inner.loading.lock());
+            drop(turn);
+        };
+        tokio::task::spawn_blocking(run).await
     }
 
     /// Returns the enforced revision with its size, and the last refused revision if it is newer.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_raft::RaftGroups;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::harness::{GROUP, TestCluster, command, quiet};
 
@@ -33,6 +33,31 @@ async fn a_leader_with_a_slow_disk_queues_two_steps_and_drops_the_commands_that_
 
     drop(paused);
     cluster.write(GROUP, command(0, 1, 0)).await;
+    assert_eq!(cluster.converged(GROUP).await.len(), 1 + 16 + 1);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_were_given_up_are_released_while_they_wait_behind_another() {
+    let mut cluster = TestCluster::formed(quiet()).await;
+    cluster.write(GROUP, command(0, 0, 0)).await;
+    let leader = cluster.leader(GROUP).await;
+    let (raft, paused) = (cluster.cluster(leader), Arc::clone(&cluster.nodes[&leader].syncs).write_owned().await);
+    assert_eq!(commit_until_stalled(&raft).await, 16);
+    let small = raft.propose(GROUP, command(0, 1, 0));
+    let repeated: Vec<_> = (0..10).map(|attempt| command(2, attempt, MIB)).collect();
+    for command in &repeated {
+        drop(raft.propose(GROUP, command.clone()));
+    }
+    let release = async {
+        while repeated.iter().filter(|command| !command.is_unique()).count() > 1 {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(Duration::from_secs(10), release).await.expect("the leader holds only the last attempt");
+
+    drop(paused);
+    small.await.unwrap();
     assert_eq!(cluster.converged(GROUP).await.len(), 1 + 16 + 1);
     cluster.stop_all().await;
 }

@@ -40,3 +40,15 @@ fn is_private(path: &Path) -> bool {
     use std::os::unix::fs::PermissionsExt as _;
     path.metadata().unwrap().permissions().mode() & 0o777 == 0o600
 }
+
+#[tokio::test]
+async fn documents_that_were_given_up_do_not_wait_for_a_slow_copy() {
+    let disk = Disk::new();
+    let access = disk.open();
+    let documents: Vec<_> = (0..5).map(|_| Bytes::from(vec![b' '; 100])).collect();
+    let _writing_the_copy = access.inner.loading.lock();
+    for document in &documents {
+        assert!(futures::FutureExt::now_or_never(access.apply(document.clone())).is_none());
+    }
+    assert_eq!(documents.iter().filter(|document| !document.is_unique()).count(), 1);
+}

@@ -89,6 +89,9 @@ pub(crate) struct ShardClient {
     /// Counts the calls without an answer that join or leave a share. Their sessions are in other shards, so their clients can connect
     /// again and again while this one does not answer.
     membership_window: Budget,
+    /// Counts the withdrawals without an answer. A slow leader still has their claims queued, so each repeated CONNECT would add two
+    /// operations there and make it slower.
+    withdrawal_window: Budget,
     /// Orders the claims for each session.
     claim_turns: ClaimTurns,
     /// Notified when members begin to wait for room on the link.
@@ -197,6 +200,7 @@ impl ShardClient {
             large_window: Budget::new(window::LARGE_WINDOW_BYTES.get()),
             qos0_window: window::window(),
             membership_window: window::window(),
+            withdrawal_window: Budget::new(window::WITHDRAWAL_WINDOW_BYTES.get()),
             claim_turns: ClaimTurns::default(),
             members_wait: Notify::new(),
         })
@@ -289,9 +293,12 @@ impl ShardClient {
         self.state.lock().call(operation, None, Bound::Charge(charge))
     }
 
-    /// Waits until the earlier claims of this user for the client id are answered or withdrawn.
+    /// Waits until the earlier claims of this user for the client id are answered or withdrawn, and until the leader has answered
+    /// enough of the withdrawals of all clients.
     pub(crate) async fn turn_to_claim(&self, principal: &str, client: &str) -> Turn {
-        self.claim_turns.wait(principal, client).await
+        let turn = self.claim_turns.wait(principal, client).await;
+        self.withdrawal_window.relieved().await;
+        turn
     }
 
     /// Gives a claim the next of `connections` and sends it, both under one lock: the shard refuses a claim below the last one.
@@ -323,7 +330,8 @@ impl ShardClient {
         }
         state.calls.remove(&claim.call);
         if !is_unsent {
-            drop(state.call(Operation::Withdraw { client, holder: claim.holder }, None, Bound::None));
+            let bound = Bound::Charge(self.withdrawal_window.charge(size_of::<Call>() + client.len()));
+            drop(state.call(Operation::Withdraw { client, holder: claim.holder }, None, bound));
         }
         true
     }

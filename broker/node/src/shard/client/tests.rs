@@ -1,7 +1,8 @@
 use covey_core::shard::End;
 use covey_mqtt::budget::{Backlog, Overdraft};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
+use tokio::task::unconstrained;
 
 use super::*;
 use crate::shard::LeaderEnd;
@@ -17,6 +18,25 @@ async fn a_claim_that_no_leader_has_got_leaves_nothing_behind() {
     assert_eq!(client.state.lock().calls.len(), 1);
     assert!(client.withdraw("c".into(), &pending));
     assert!(client.state.lock().calls.is_empty());
+}
+
+#[tokio::test]
+async fn claims_wait_while_the_leader_has_not_answered_many_withdrawals() {
+    let level = FormatLevel::default();
+    level.raise_to(FormatLevel::ORDERED_CLAIMS);
+    let client = ShardClient::new(ShardId::new(0), NodeId::new(1), level, 0);
+    client.reset(Some(NodeEpoch::FIRST));
+    let (link, _unanswered) = mpsc::unbounded_channel();
+    client.state.lock().link = Some(LinkSender::Remote(link));
+    let connections = AtomicU64::new(1);
+    while let Some(turn) = unconstrained(client.turn_to_claim("p", "c")).now_or_never() {
+        let pending = client.claim(|_| claim_of("c"), &connections, Instant::now(), turn);
+        assert!(client.withdraw("c".into(), &pending));
+        assert!(client.state.lock().calls.len() < 10_000, "nothing bounds the withdrawals");
+    }
+    assert!(client.state.lock().calls.len() > 1000);
+    client.state.lock().calls.pop_first();
+    assert!(client.turn_to_claim("p", "c").now_or_never().is_some());
 }
 
 #[test]
