@@ -93,6 +93,29 @@ async fn the_next_connection_gets_the_rest_of_the_retained_messages_and_none_aga
     }
 }
 
+/// After the resume, the reading for the last filter waits behind the others until the UNSUBSCRIBE has come.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unsubscribe_repeats_no_retained_message_of_another_filter() {
+    let mut cluster = TestCluster::configured(1, |config| config.sessions.max_queued_messages = 100).await;
+    cluster.form().await;
+    until("the format level is known", || cluster.node(0).is_format_level_current()).await;
+    let publisher = cluster.admit(0, request("publisher", 0)).await;
+    let topics = |prefix| (0..300).map(move |number| format!("{prefix}/{number}"));
+    let retain = |topic: String| publisher.session.publish(Message { retain: true, ..message(&topic, &topic) }, None);
+    join_all(topics("a").chain(topics("z")).map(retain)).await;
+    let mut first = cluster.connect(0, "subscriber", 600).await;
+    first.session.subscribe(vec![filter("z/#")]).await;
+    delivery(&mut first).await;
+    first.session.subscribe(topics("a").map(|topic| filter(&topic)).collect()).await;
+    let (mut second, mut payloads) = (cluster.connect(0, "subscriber", 600).await, BTreeSet::new());
+    second.session.unsubscribe(vec![filter("other").filter]).await;
+    while payloads.len() < 600 {
+        let (payload, packet) = receive(&mut second).await;
+        assert!(payloads.insert(payload), "one came twice, after {} others", payloads.len());
+        second.session.acknowledge(packet);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retained_messages_wait_for_a_client_only_until_many_live_ones_are_noted() {
     let mut cluster = TestCluster::configured(1, |config| config.sessions.max_queued_messages = 4).await;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use covey_core::capacity::Shrink as _;
 use covey_types::OwnerEpoch;
 
-/// By connection that has a change which is not applied, or has sent an UNSUBSCRIBE in this term.
+/// By connection that has a change which is not applied.
 #[derive(Debug, Default)]
 pub(in crate::shard::leader) struct Changes(HashMap<OwnerEpoch, OfConnection>);
 
@@ -16,7 +16,6 @@ struct OfConnection {
     last_applied: u64,
     /// Filters whose readings those in between have ended, each with the last number that has it.
     pending: BTreeMap<Box<str>, u64>,
-    has_unsubscribed: bool,
 }
 
 impl Changes {
@@ -31,20 +30,18 @@ impl Changes {
 
     /// Notes an UNSUBSCRIBE of a connection that holds its session.
     pub(in crate::shard::leader) fn on_unsubscribe(&mut self, owner: OwnerEpoch, filters: &[Box<str>]) {
-        let connection = self.0.entry(owner).or_default();
-        connection.has_unsubscribed = true;
-        connection.queue(filters.iter().map(|filter| &**filter));
+        self.0.entry(owner).or_default().queue(filters.iter().map(|filter| &**filter));
     }
 
     /// Notes that the oldest pending change of the connection is applied.
     pub(in crate::shard::leader) fn on_applied(&mut self, owner: OwnerEpoch) {
-        let Some(OfConnection { last_queued, last_applied, pending, has_unsubscribed }) = self.0.get_mut(&owner) else {
+        let Some(OfConnection { last_queued, last_applied, pending }) = self.0.get_mut(&owner) else {
             return;
         };
         *last_applied += 1;
         pending.retain(|_, number| number > last_applied);
         pending.shrink_closely();
-        if last_applied >= last_queued && !*has_unsubscribed {
+        if last_applied >= last_queued {
             self.close(owner);
         }
     }
@@ -53,11 +50,6 @@ impl Changes {
     /// the log and count for that one, although they were read before its route was confirmed.
     pub(super) fn is_pending(&self, owner: OwnerEpoch, filter: &str) -> bool {
         self.0.get(&owner).is_some_and(|connection| connection.pending.contains_key(filter))
-    }
-
-    /// Returns whether the connection has sent an UNSUBSCRIBE. A later subscription must not inherit the position of a former one.
-    pub(super) fn has_unsubscribed(&self, owner: OwnerEpoch) -> bool {
-        self.0.get(&owner).is_some_and(|connection| connection.has_unsubscribed)
     }
 
     /// Forgets a connection.
@@ -88,7 +80,7 @@ mod tests {
             changes.on_applied(owner);
             assert_eq!(["resent", "other"].map(|filter| changes.is_pending(owner, filter)), expected);
         }
-        assert!(changes.has_unsubscribed(owner));
+        assert!(changes.0.is_empty());
     }
 
     #[test]
@@ -101,18 +93,6 @@ mod tests {
             changes.on_applied(owner);
             assert_eq!(changes.is_pending(owner, "a"), expected);
         }
-        assert!(changes.0.is_empty(), "a connection that has only subscribed takes no memory");
-    }
-
-    #[test]
-    fn an_applied_unsubscribe_leaves_only_its_numbers() {
-        let (mut changes, owner) = (Changes::default(), OwnerEpoch::FIRST);
-        changes.on_unsubscribe(owner, &[]);
-        changes.on_applied(owner);
-        let churn = allocation_counter::measure(|| {
-            changes.on_unsubscribe(owner, &["a".into()]);
-            changes.on_applied(owner);
-        });
-        assert_eq!(churn.bytes_current, 0);
+        assert!(changes.0.is_empty(), "a connection without pending changes takes no memory");
     }
 }

@@ -353,8 +353,7 @@ impl Leader {
             let ([client, user], pace) = (shared.get_or_insert_with(names).clone(), Some(term.readings.pace.clone()));
             let mut reading = Reading::new(parsed, user, options.no_local.then(|| client.clone()), pace);
             // An earlier connection or leader has got this far. A SUBSCRIBE of this term, applied or not, wants all messages.
-            let wants_all = is_asked || term.readings.changes.has_unsubscribed(profile.owner);
-            if let Some(last) = session.last_retained(&filter).filter(|_| !wants_all) {
+            if let Some(last) = session.last_retained(&filter).filter(|_| !is_asked) {
                 reading = reading.behind(last);
             }
             self.read_slice(term, Rest { client, owner: profile.owner, filter, ended, reading, woken: None });

@@ -32,7 +32,8 @@ pub(in crate::shard::leader) struct Waiting {
 /// The waiting requests of one term.
 #[derive(Debug, Default)]
 pub(super) struct Waitlist {
-    /// Requests by connection; no queue is empty.
+    /// Requests by connection; no queue is empty. Members of shares have the owner epoch of their own shard, so two
+    /// connections can have the same key. One then waits for the other.
     queues: HashMap<OwnerEpoch, Queue>,
     /// Connections whose first request may be ready, in turn. Some may have been dropped or blocked since.
     candidates: VecDeque<OwnerEpoch>,
