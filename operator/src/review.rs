@@ -3,18 +3,20 @@
 //! Invariant: each generation of a review is answered once. A failure is an answer too, so no review keeps the brokers busy.
 
 use std::future::ready;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use covey_contract::proto::{Attempt, ReviewReply, ReviewRequest};
 use covey_crds::{AclRule, MqttAccessReview, MqttAccessReviewSpec, MqttAccessReviewStatus};
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use kube::api::{DeleteParams, Preconditions};
+use kube::core::DeserializeGuard;
 use kube::runtime::controller::{self, Action, Config};
 use kube::runtime::{Controller, watcher};
-use kube::{Api, ResourceExt as _};
+use kube::{Api, ResourceExt};
 
 use crate::context::Context;
 use crate::controllers::RETRY;
@@ -30,11 +32,11 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const CONCURRENCY: u16 = 2;
 
 /// Answers the reviews of `api` until the future is dropped.
-pub(crate) fn run(api: Api<MqttAccessReview>, context: Arc<Context>) -> BoxFuture<'static, ()> {
+pub(crate) fn run(api: Api<DeserializeGuard<MqttAccessReview>>, context: Arc<Context>) -> BoxFuture<'static, ()> {
     let metrics = context.metrics.clone();
     let config = Config::default().concurrency(CONCURRENCY);
     let results = Controller::new(api, watcher::Config::default()).with_config(config).run(
-        |review, context| async move { reconcile(&review, &context, Timestamp::now()).await },
+        |review, context| async move { reconcile_watched(&review, &context).await },
         |review, error, _| {
             let (namespace, name) = (review.namespace(), review.name_any());
             tracing::warn!(controller = CONTROLLER, namespace, name, %error, "reconcile failed");
@@ -51,23 +53,54 @@ pub(crate) fn run(api: Api<MqttAccessReview>, context: Arc<Context>) -> BoxFutur
     }))
 }
 
+/// A review that cannot be parsed gets no answer, and is deleted after [`LIFETIME`]. The API server accepts 1.0000000001 as an integer, for example.
+async fn reconcile_watched(
+    review: &DeserializeGuard<MqttAccessReview>,
+    context: &Context,
+) -> Result<Action, kube::Error> {
+    match &review.0 {
+        Ok(review) => reconcile(review, context, Timestamp::now()).await,
+        Err(error) => {
+            let (namespace, name) = (review.namespace(), review.name_any());
+            tracing::warn!(controller = CONTROLLER, namespace, name, %error, "failed to parse a review; it gets no answer");
+            Ok(delete_if_old(review, context, Timestamp::now())
+                .await?
+                .map_or_else(Action::await_change, Action::requeue))
+        }
+    }
+}
+
+/// Deletes a review that is [`LIFETIME`] old at `now`. Otherwise returns the time that it has left.
+async fn delete_if_old(
+    review: &impl ResourceExt,
+    context: &Context,
+    now: Timestamp,
+) -> Result<Option<Duration>, kube::Error> {
+    let left = LIFETIME - now.duration_since(review.creation_timestamp().map_or(now, |time| time.0));
+    if left.is_positive() {
+        return Ok(Some(left.unsigned_abs()));
+    }
+    let same = DeleteParams::default().preconditions(Preconditions { uid: review.uid(), resource_version: None });
+    let namespace = review.namespace().unwrap_or_default();
+    let reviews = Api::<DeserializeGuard<MqttAccessReview>>::namespaced(context.client.clone(), &namespace);
+    reviews.delete(&review.name_any(), &same).await?;
+    Ok(None)
+}
+
 /// Answers a review unless it has its answer, or deletes it if it is five minutes old at `now`.
 ///
 /// # Errors
 /// If the review cannot be written or deleted.
 pub async fn reconcile(review: &MqttAccessReview, context: &Context, now: Timestamp) -> Result<Action, kube::Error> {
     let namespace = review.namespace().unwrap_or_default();
-    let left = LIFETIME - now.duration_since(review.creation_timestamp().map_or(now, |time| time.0));
-    if !left.is_positive() {
-        let same = DeleteParams::default().preconditions(Preconditions { uid: review.uid(), resource_version: None });
-        Api::<MqttAccessReview>::namespaced(context.client.clone(), &namespace)
-            .delete(&review.name_any(), &same)
-            .await?;
-        return Ok(Action::await_change());
-    }
+    let Some(left) = delete_if_old(review, context, now).await? else { return Ok(Action::await_change()) };
     let observed_generation = review.metadata.generation;
     if review.status.as_ref().is_none_or(|status| status.observed_generation != observed_generation) {
-        let asked = tokio::time::timeout(TIMEOUT, ask(context, &namespace, &review.spec)).await;
+        // It reads keys and answers that the owner of the namespace controls.
+        let asking = AssertUnwindSafe(ask(context, &namespace, &review.spec)).catch_unwind();
+        let asking =
+            asking.map(|answer| answer.unwrap_or_else(|_| Err("the operator has panicked; see its log".to_owned())));
+        let asked = tokio::time::timeout(TIMEOUT, asking).await;
         let status = match asked.unwrap_or_else(|_| Err("the brokers were not found in time".to_owned())) {
             Ok(reply) => MqttAccessReviewStatus {
                 observed_generation,
@@ -80,7 +113,7 @@ pub async fn reconcile(review: &MqttAccessReview, context: &Context, now: Timest
         };
         context.write_status(&MqttAccessReview { status: Some(status), ..review.clone() }).await?;
     }
-    Ok(Action::requeue(left.unsigned_abs()))
+    Ok(Action::requeue(left))
 }
 
 /// Returns the answer of the brokers, or a sentence that says why there is none.

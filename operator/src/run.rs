@@ -64,7 +64,7 @@ pub fn run(options: Options, shutdown: CancellationToken) -> BoxFuture<'static, 
 /// If the metrics cannot be registered, the HTTP server fails, or another operator has taken the Lease: what this process
 /// remembers of the clusters is old then. A failed reconcile is logged and tried again.
 pub async fn run_with(client: Client, options: Options, shutdown: CancellationToken) -> Result<(), Error> {
-    let client = crate::nesting::limited(crate::silence::limited(client));
+    let client = crate::sanitize::sanitized(crate::silence::limited(client));
     let metrics = Metrics::new(env!("CARGO_PKG_VERSION"))?;
     let readiness = Readiness::waiting(vec!["starting".into()]);
     let liveness = Liveness::default();

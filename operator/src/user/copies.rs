@@ -140,8 +140,11 @@ async fn consents(target: &str, from: &str, context: &Context) -> Result<bool, k
 /// If a request fails.
 pub(crate) async fn delete_unwanted(copy: &ObjectMeta, context: &Context) -> Result<(), kube::Error> {
     let Some(((from, name), target)) = source(copy).zip(copy.namespace.as_ref()) else { return Ok(()) };
-    let user = Api::<MqttUser>::namespaced(context.client.clone(), from).get_opt(name).await?;
-    if user.is_some_and(|user| targets(&user).contains(target)) && consents(target, from, context).await? {
+    let users = Api::<MqttUser>::namespaced(context.client.clone(), from);
+    // The consent is first, so that its withdrawal deletes the copy even if the user cannot be parsed.
+    if consents(target, from, context).await?
+        && users.get_opt(name).await?.is_some_and(|user| targets(&user).contains(target))
+    {
         return Ok(());
     }
     let [ours, live] =

@@ -51,8 +51,7 @@ async fn a_generated_secret_is_copied_while_both_sides_want_it_and_no_other_is_t
     change(client, "default/worker", publish(&["shy", "apps"])).await.unwrap();
     gone(client, "jobs").await;
     says(client, "default/worker", "Copied").await;
-    label(client, "shy", json!({})).await;
-    gone(client, "shy").await;
+    Box::pin(a_consent_is_withdrawn_while_the_user_cannot_be_parsed(client)).await;
 
     operator.signal("TERM");
     assert!(operator.end().await);
@@ -77,6 +76,16 @@ async fn a_copy_follows_the_generated_secret(client: &Client) {
     secrets(client, "apps").delete(COPY, &DeleteParams::default()).await.unwrap();
     until("a deleted copy", async || data("apps", COPY).await.is_some()).await;
     assert_eq!(data("apps", COPY).await, second);
+}
+
+async fn a_consent_is_withdrawn_while_the_user_cannot_be_parsed(client: &Client) {
+    let rules = |max_qos| json!({"acl": [{"allow": ["Publish"], "topics": ["a"], "maxQos": max_qos}]});
+    let odd = Patch::Merge(json!({"spec": rules(json!(1.000_000_000_1))}));
+    let stored = users(client).patch("worker", &PatchParams::default(), &odd).await;
+    assert!(matches!(stored, Err(kube::Error::SerdeError(_))), "it is stored, and cannot be parsed: {stored:?}");
+    label(client, "shy", json!({})).await;
+    gone(client, "shy").await;
+    change(client, "default/worker", rules(json!(1))).await.unwrap();
 }
 
 async fn no_secret_of_others_is_copied(client: &Client) {

@@ -7,7 +7,7 @@ use covey_operator::review::reconcile;
 use covey_operator::{Options, run_with};
 use jiff::SignedDuration;
 use kube::ResourceExt as _;
-use kube::api::{Api, PostParams};
+use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -75,4 +75,20 @@ async fn a_review_is_answered_once_by_all_nodes_and_deleted_after_five_minutes()
         reconcile(&review, &context, now).await.unwrap();
         assert_eq!(reviews.get_opt("prod").await.unwrap().as_ref(), left);
     }
+}
+
+#[tokio::test]
+#[ignore = "needs KUBERNETES_BIN"]
+async fn a_review_that_cannot_be_parsed_holds_up_no_other() {
+    let server = started().await;
+    let reviews = Api::<MqttAccessReview>::namespaced(server.client.clone(), "default");
+    let odd = json!({"apiVersion": "covey.io/v1alpha1", "kind": "MqttAccessReview", "metadata": {"name": "odd"}, "spec": {
+        "clusterRef": {"name": "prod"}, "username": "worker", "action": "Subscribe", "topic": "jobs/a", "qos": 1.000_000_000_1,
+    }});
+    let stored = reviews.patch("odd", &PatchParams::apply("test"), &Patch::Apply(odd)).await;
+    assert!(matches!(stored, Err(kube::Error::SerdeError(_))), "it is stored, and cannot be parsed: {stored:?}");
+    let options = Options { http: "127.0.0.1:0".parse().unwrap(), ..Options::default() };
+    let operator = tokio::spawn(run_with(server.client.clone(), options, CancellationToken::new()));
+    assert!(answered(&reviews, "absent").await.status.unwrap().explanation.contains("not found"));
+    operator.abort();
 }
