@@ -4,6 +4,7 @@
 //! only if the cluster's authority issued its certificate *and* the certificate names the cluster's broker role. It sends
 //! a request that changes something only while its permit lasts.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use covey_contract::proto::{
     AccessStatus, ApplyAccessRequest, Denial, DenialsRequest, InitializeRequest, LeaveRequest, Member, ResizeRequest,
     ReviewReply, ReviewRequest, StatusReply, StatusRequest, TransferLeadersRequest,
 };
+use futures::FutureExt as _;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -198,6 +200,10 @@ async fn within<T>(
     timeout: Duration,
     answer: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, Error> {
+    // tonic panics if the header grpc-status-details-bin is not Base64, and the pods of a cluster can run any program.
+    let answer = AssertUnwindSafe(answer).catch_unwind();
+    let answer =
+        answer.map(|answer| answer.unwrap_or_else(|_| Err(tonic::Status::internal("the answer is malformed"))));
     let answer = tokio::time::timeout(timeout, answer).await;
     let answer = answer.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no whole answer in time")));
     Ok(answer?.into_inner())

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::future::ready;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,6 +52,8 @@ enum PassError {
     User(#[from] kube::Error),
     #[error("the pass has not ended after {PASS_LIMIT:?}")]
     TimedOut,
+    #[error("the pass has panicked; the message is on standard error")]
+    Panicked,
 }
 
 impl PassError {
@@ -60,6 +63,7 @@ impl PassError {
             Self::Cluster(error) => error.category(),
             Self::User(_) => "user",
             Self::TimedOut => "timeout",
+            Self::Panicked => "panic",
         }
     }
 }
@@ -174,11 +178,7 @@ async fn reconcile_cluster(cluster: Arc<Clusters>, context: Arc<Context>) -> Res
     drop(context.memory(&key));
     context.metrics.wanted(namespace, name, cluster.meta().generation.unwrap_or_default());
     let result = match &cluster.0 {
-        Ok(live) => {
-            let pass = cluster::reconcile::reconcile_watched(&context, namespace, name, live);
-            let pass = tokio::time::timeout(PASS_LIMIT, Box::pin(pass)).await;
-            pass.map_err(|_| PassError::TimedOut).and_then(|pass| pass.map_err(PassError::from))
-        }
+        Ok(live) => isolated(Box::pin(cluster::reconcile::reconcile_watched(&context, namespace, name, live))).await,
         Err(error) => {
             context.fleet.leave(&key);
             Err(PassError::Unreadable(error.error.clone()))
@@ -188,6 +188,13 @@ async fn reconcile_cluster(cluster: Arc<Clusters>, context: Arc<Context>) -> Res
     let next = result.as_ref().map_or_else(after, Action::clone);
     context.liveness.end(&key, next != Action::await_change());
     result
+}
+
+/// Runs the pass of a cluster for at most [`PASS_LIMIT`]. A panic fails only this pass: its cause may be an object of one namespace, and
+/// each restart of the operator would panic again.
+async fn isolated(pass: impl Future<Output = Result<Action, cluster::reconcile::Error>>) -> Result<Action, PassError> {
+    let ended = tokio::time::timeout(PASS_LIMIT, AssertUnwindSafe(pass).catch_unwind()).await;
+    Ok(ended.map_err(|_| PassError::TimedOut)?.map_err(|_| PassError::Panicked)??)
 }
 
 async fn reconcile_user(user: Arc<Users>, context: Arc<Context>, watches: Arc<Watches>) -> Result<Action, PassError> {
@@ -235,7 +242,9 @@ fn after(error: &PassError) -> Action {
         PassError::Cluster(Status(source) | Form(source)) if is_conflict(source) => {
             Action::requeue(Duration::from_millis(200))
         }
-        PassError::Cluster(_) | PassError::User(_) | PassError::TimedOut => Action::requeue(RETRY),
+        PassError::Cluster(_) | PassError::User(_) | PassError::TimedOut | PassError::Panicked => {
+            Action::requeue(RETRY)
+        }
     }
 }
 
@@ -253,6 +262,12 @@ mod tests {
     use kube::runtime::{reflector, watcher};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_pass_that_panics_has_failed_and_is_repeated() {
+        let error = isolated(async { panic!("planted") }).await.unwrap_err();
+        assert_eq!((error.category(), after(&error)), ("panic", Action::requeue(RETRY)));
+    }
 
     /// kube 5.0 took the objects that waited in the order of their hashes.
     #[tokio::test(start_paused = true)]

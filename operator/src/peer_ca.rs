@@ -5,6 +5,8 @@
 //! `covey local` has its authority in a directory. Invariant: a leaf names its role in a URI, and only this URI decides
 //! what its holder may do.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use covey_contract::names;
 use jiff::{Span, Timestamp, tz::TimeZone};
 use rcgen::{
@@ -26,6 +28,8 @@ pub enum Error {
     Make(#[from] rcgen::Error),
     #[error("failed to read a certificate: {0}")]
     Read(String),
+    #[error("the subject of the peer authority has a character or an attribute that cannot be written")]
+    Subject,
     #[error("failed to compute a certificate's dates: {0}")]
     Time(#[from] jiff::Error),
 }
@@ -119,7 +123,9 @@ impl Authority {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let issuer = Issuer::from_ca_cert_pem(&self.certificate, &self.key)?;
-        let certificate = params.signed_by(&key, &issuer)?.pem();
+        // rcgen reads subjects that it panics on when it writes them, and the owner of the namespace can replace the authority.
+        let signed = catch_unwind(AssertUnwindSafe(|| params.signed_by(&key, &issuer))).map_err(|_| Error::Subject)?;
+        let certificate = signed?.pem();
         Ok(Leaf { certificate, key: key.serialize_pem() })
     }
 
@@ -212,6 +218,9 @@ fn subject_key<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+
     use super::*;
 
     fn now() -> Timestamp {
@@ -275,6 +284,19 @@ mod tests {
         let leaf = back.issue_broker("u-1", now()).unwrap();
         assert!(authority.vouches_for(&leaf.certificate, &names::broker_uri("u-1"), now()));
         assert!(Authority::from_pem("nonsense", &authority.key()).is_err());
+    }
+
+    #[test]
+    fn an_authority_whose_subject_cannot_be_written_is_an_error() {
+        const UTF8_STRING: u8 = 0x0C;
+        const PRINTABLE_STRING: u8 = 0x13;
+        let authority = Authority::generate("?", now()).unwrap();
+        let mut bytes = der(authority.certificate()).unwrap().to_vec();
+        let subject = bytes.windows(5).rposition(|text| text == b"covey").unwrap();
+        assert_eq!(std::mem::replace(&mut bytes[subject - 2], PRINTABLE_STRING), UTF8_STRING);
+        let pem = format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(bytes));
+        let replaced = Authority::from_pem(&pem, &authority.key()).unwrap();
+        assert!(matches!(replaced.issue_operator("u-1", now()), Err(Error::Subject)));
     }
 
     #[test]

@@ -14,9 +14,10 @@ use covey_operator::admin::{Client, Credentials};
 use covey_operator::lease::WritePermit;
 use covey_operator::peer_ca::{Authority, Leaf};
 use jiff::Timestamp;
+use tonic::metadata::MetadataMap;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,7 +49,9 @@ impl Admin for Node {
     }
 
     async fn leave(&self, _: Request<LeaveRequest>) -> Result<Response<LeaveReply>, Status> {
-        Err(Status::unimplemented("not asked here"))
+        let mut headers = http::HeaderMap::new();
+        headers.insert("grpc-status-details-bin", "not base64!".parse().unwrap());
+        Err(Status::with_metadata(Code::Unknown, "", MetadataMap::from_headers(headers)))
     }
 }
 
@@ -91,6 +94,14 @@ async fn only_a_broker_of_the_cluster_is_believed() {
     }
     let operator = serve(&ca.issue_operator("u-1", now).unwrap(), &ca);
     assert!(!asks(operator, &ca, "u-1").await, "an operator's certificate is not a broker's");
+}
+
+#[tokio::test]
+async fn an_answer_with_a_malformed_header_is_an_error() {
+    let ca = Authority::generate("u-1", Timestamp::now()).unwrap();
+    let port = serve(&ca.issue_broker("u-1", Timestamp::now()).unwrap(), &ca);
+    let error = client(port, &ca, "u-1").leave("n", TIMEOUT).await.unwrap_err();
+    assert!(error.to_string().contains("the answer is malformed"), "{error}");
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 //! Invariant: a hold ends only when it is approved or the change is undone, not when clients leave or a node is silent.
 //! `docs/adr/0024-impact.md` has the reasons.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use covey_contract::access::{Action, Document, Effect, OnDenial, Rule, User, checksum};
@@ -63,17 +63,19 @@ impl<'a> Cut<'a> {
 
 /// Returns whether `others` evidently have this effect wherever `rules` have it. It compares texts, so in doubt it returns false.
 fn are_within(effect: Effect, rules: &[Rule], others: &[Rule]) -> bool {
+    let mut changed = rules.iter().filter(|rule| rule.effect == effect && !others.contains(rule)).peekable();
+    if changed.peek().is_none() {
+        return true;
+    }
+    let others = RulesByFilter::new(others.iter().filter(|other| other.effect == effect));
     let is_within = |rule: &Rule, action: &Action, topic: &str| {
-        others.iter().any(|other| {
-            other.effect == effect
-                && severity(other) >= severity(rule)
+        others.covering(topic).any(|other| {
+            severity(other) >= severity(rule)
                 && other.actions.contains(action)
                 && other.max_qos.unwrap_or(2) >= rule.max_qos.unwrap_or(2)
                 && (other.retain.is_none() || other.retain == rule.retain)
-                && other.topics.iter().any(|other| covers(other, topic))
         })
     };
-    let mut changed = rules.iter().filter(|rule| rule.effect == effect && !others.contains(rule));
     changed.all(|rule| rule.actions.iter().all(|action| rule.topics.iter().all(|topic| is_within(rule, action, topic))))
 }
 
@@ -86,10 +88,30 @@ fn severity(rule: &Rule) -> u8 {
     }
 }
 
-/// Returns whether two filters are the same, or the first is a beginning of the second with `/#` behind it.
-fn covers(wide: &str, narrow: &str) -> bool {
-    let rest = wide.strip_suffix("/#").and_then(|head| narrow.strip_prefix(head));
-    wide == narrow || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+/// Rules by their filters, each without a final `/#` and with whether it had one. A user can have thousands of filters, so comparing
+/// each with each would stall the operator.
+struct RulesByFilter<'a>(BTreeMap<(&'a str, bool), Vec<&'a Rule>>);
+
+impl<'a> RulesByFilter<'a> {
+    fn new(rules: impl Iterator<Item = &'a Rule>) -> Self {
+        let mut by_filter = BTreeMap::<_, Vec<_>>::new();
+        for rule in rules {
+            for key in rule.topics.iter().map(|filter| Self::key(filter)).collect::<BTreeSet<_>>() {
+                by_filter.entry(key).or_default().push(rule);
+            }
+        }
+        Self(by_filter)
+    }
+
+    fn key(filter: &str) -> (&str, bool) {
+        filter.strip_suffix("/#").map_or((filter, false), |head| (head, true))
+    }
+
+    /// Returns the rules that have this filter, or its first levels with `/#` behind them.
+    fn covering(&'a self, filter: &'a str) -> impl Iterator<Item = &'a Rule> {
+        let heads = filter.match_indices('/').filter_map(|(end, _)| filter.get(..end)).chain([filter]);
+        heads.map(|head| (head, true)).chain([(filter, false)]).filter_map(|key| self.0.get(&key)).flatten().copied()
+    }
 }
 
 /// Names of the users of one cluster whose change is held; `None` after a start of the operator.
@@ -295,5 +317,29 @@ pub(super) mod tests {
         assert_eq!(cluster.pass(None, true), held);
         assert_eq!(cluster.allow(&[0, 1], "a/b").pass(None, true), None);
         assert_eq!(cluster.projection.document.revision, 1);
+    }
+
+    #[test]
+    fn a_filter_is_covered_by_itself_and_by_its_first_levels_with_a_hash() {
+        let is_covered =
+            |narrow, wide| are_within(Effect::Allow, &[Rule { max_qos: Some(0), ..rule(narrow) }], &[rule(wide)]);
+        for (narrow, wide) in
+            [("a/+", "a/+"), ("a", "a/#"), ("a/b/c", "a/#"), ("a/b/#", "a/#"), ("a/#", "a/#"), ("/a", "/#")]
+        {
+            assert!(is_covered(narrow, wide), "{narrow} in {wide}");
+        }
+        for (narrow, wide) in [("ab", "a/#"), ("a/#", "a"), ("a/b", "a"), ("a/#", "a/b/#")] {
+            assert!(!is_covered(narrow, wide), "{narrow} in {wide}");
+        }
+    }
+
+    #[test]
+    fn the_time_to_compare_rules_does_not_grow_with_the_square_of_their_filters() {
+        let with = |topics: Vec<String>| [Rule { topics, ..rule("") }];
+        let topics = || (0..30_000).map(|number| format!("t/{number}"));
+        let (before, after, began) =
+            (with(topics().collect()), with(topics().rev().collect()), tokio::time::Instant::now());
+        assert!(are_within(Effect::Allow, &before, &after));
+        assert!(began.elapsed().as_secs() < 5, "{:?}", began.elapsed());
     }
 }

@@ -1217,7 +1217,7 @@ alerts:
     MqttUsers of that namespace whose cluster does not exist, or that cannot be read.
   steps:
   - kubectl -n OPERATOR_NAMESPACE logs deploy/covey-operator --since=1h --tail=-1 | grep 'reconcile failed'; shows the object and the error
-  - the reason is the step that failed (read, access, apply, form, roll, status, user, unreadable, timeout); apply includes the authority and the certificates
+  - the reason is the step that failed (read, access, apply, form, roll, status, user, unreadable, timeout, panic); apply includes the authority and the certificates
   - an error with "forbidden" means RBAC (is the chart upgraded as a whole), one with "conflict" means another writer
   avoid: Do not change the StatefulSet or the Services by hand; the operator reverts it.
   clients: Nothing. Brokers serve as they were last configured; access changes may not reach them.

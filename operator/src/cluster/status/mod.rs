@@ -7,6 +7,7 @@ mod rollout;
 mod tls;
 
 use covey_contract::access::display_revision;
+use covey_contract::rate::cut;
 use covey_crds::condition::{self, reason};
 use covey_crds::{
     AccessStatus, AlertStatus, CertificatesStatus, MqttCluster, MqttClusterStatus, NodeStatus, Quorum, RolloutStatus,
@@ -175,7 +176,8 @@ pub fn is_urgent(before: Option<&MqttClusterStatus>, after: &MqttClusterStatus) 
 }
 
 fn version(observed: &Observed<'_>) -> Version {
-    let reported = observed.nodes.iter().filter_map(|node| node.report.as_ref()).map(|report| report.version.clone());
+    // It becomes a label of the operator's metrics, which all namespaces share.
+    let reported = observed.nodes.iter().filter_map(|node| node.report.as_ref()).map(|report| cut(&report.version, 64));
     let before = observed.cluster.status.as_ref().and_then(|status| status.version.as_ref());
     let current = reported
         .min_by_key(|version| (semver::Version::parse(version).ok(), version.clone()))

@@ -378,6 +378,13 @@ fn the_version_of_a_cluster_is_the_lowest_by_number_and_not_by_text() {
 }
 
 #[test]
+fn a_long_version_is_cut() {
+    let mut nodes = nodes();
+    nodes[0].report.as_mut().unwrap().version = "x".repeat(1000);
+    assert_eq!(Case { nodes, ..Case::default() }.status().version.unwrap().current, "x".repeat(64));
+}
+
+#[test]
 fn after_a_restart_the_failing_checks_are_named_beside_the_restart() {
     let mut nodes = nodes();
     let report = nodes[1].report.as_mut().unwrap();
