@@ -1625,6 +1625,7 @@ spec:
                   maxRetainedBytes: 256Mi
                   rates: {}
                   receiveMaximum: 64
+                  subscriptionIdentifiers: true
                   topicAliasMaximum: 32
                 description: Limits of MQTT connections and messages. A change rolls the pods.
                 properties:
@@ -1657,6 +1658,11 @@ spec:
                       Client connections that one node accepts, 1 to 1000000; default 20000. Further
                       ones are refused with 0x97.
                     maximum: 1000000.0
+                    minimum: 1.0
+                    type: integer
+                  maxInflight:
+                    description: "QoS 1 and 2 messages that a broker sends to one client before it waits for an acknowledgement, 1 to 128. A lower Receive Maximum of an MQTT 5 client takes precedence. Default: up to 128 for its session, and further ones for its shared subscriptions."
+                    maximum: 128.0
                     minimum: 1.0
                     type: integer
                   maxKeepAlive:
@@ -1776,6 +1782,13 @@ spec:
                     maximum: 1000000.0
                     minimum: 1.0
                     type: integer
+                  subscriptionIdentifiers:
+                    default: true
+                    description: >-
+                      Whether MQTT 5 clients may use subscription identifiers; default true. With
+                      false, CONNACK says so, and a client that uses one is disconnected with 0xA1. Set
+                      false for clients that fail on a message with several identifiers, such as Node-RED.
+                    type: boolean
                   topicAliasMaximum:
                     default: 32
                     description: Topic aliases that a client may use, 0 to 65535; default 32; 0 disables them.

@@ -192,9 +192,15 @@ pub struct Mqtt {
     /// QoS 1 and 2 publishes that a client may have unacknowledged (Receive Maximum), 1 to 65535; default 64.
     #[schemars(range(min = 1, max = 65535))]
     pub receive_maximum: u16,
+    /// QoS 1 and 2 messages that a broker sends to one client before it waits for an acknowledgement, 1 to 128. A lower Receive Maximum of an MQTT 5 client takes precedence. Default: up to 128 for its session, and further ones for its shared subscriptions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 128))]
+    pub max_inflight: Option<u16>,
     /// Topic aliases that a client may use, 0 to 65535; default 32; 0 disables them.
     #[schemars(range(min = 0, max = 65535))]
     pub topic_alias_maximum: u16,
+    /// Whether MQTT 5 clients may use subscription identifiers; default true. With false, CONNACK says so, and a client that uses one is disconnected with 0xA1. Set false for clients that fail on a message with several identifiers, such as Node-RED.
+    pub subscription_identifiers: bool,
     /// Bytes of retained messages in the cluster; default 256Mi, at most half of resources.limits.memory. Every node holds all in memory. Further ones are refused with 0x97.
     pub max_retained_bytes: Quantity,
     /// Retained messages per second that one broker reads for the subscriptions of one user, 1 to 1000000. Each filter of a SUBSCRIBE counts as at least one, and each KiB as one more. Anonymous clients are one user. Further retained messages arrive later. Default: any number.
@@ -223,7 +229,9 @@ impl Default for Mqtt {
             max_connections_per_node: broker.max_connections,
             max_packet_size: Quantity::new("256Ki"),
             receive_maximum: broker.receive_maximum,
+            max_inflight: None,
             topic_alias_maximum: broker.topic_alias_maximum,
+            subscription_identifiers: broker.subscription_identifiers,
             max_retained_bytes: Quantity::new("256Mi"),
             retained_rate_per_user: None,
             max_keep_alive: None,

@@ -15,7 +15,7 @@ import (
 )
 
 // bridge is the configuration of a Mosquitto that connects to a broker like a client. As another user than root it
-// could not read the certificate. With try_private it would first ask for a version of MQTT that only Mosquitto has.
+// could not read the certificate. In MQTT 3.1.1 it says by its protocol level that it is a bridge.
 const bridge = `listener %d 127.0.0.1
 allow_anonymous true
 log_type error
@@ -28,10 +28,10 @@ bridge_protocol_version %s
 remote_clientid %s
 notification_topic %s/state
 restart_timeout 1
-try_private false
 cleansession false
 topic # out 2 out/ %s/out/
 topic # in 2 in/ %s/in/
+topic # both 2 both/ %s/both/
 `
 
 // TestMosquittoBridge has a Mosquitto that passes on what its clients publish, and gets messages for them.
@@ -58,6 +58,9 @@ func TestMosquittoBridge(t *testing.T) {
 			b.near.subscribe("in/1", 2)
 			b.passEachQoS()
 			b.retain()
+			login.ID = "both"
+			both, _ := program.link(t, r.id+"-both", login)
+			b.passBothWays(both)
 			b.loseSession(version == "mqttv311")
 			_ = b.mosquitto.Kill()
 			b.state.expect("0")
@@ -98,6 +101,19 @@ func (b bridged) retain() {
 	late.disconnect()
 }
 
+// passBothWays checks that Mosquitto gets no message of its own back, and that it retains one that the cluster retains.
+func (b bridged) passBothWays(near *link) {
+	b.far.subscribe(b.topic+"/both/near", 1)
+	near.subscribe("both/#", 1)
+	near.publish(protocol.Message{Topic: "both/near", Payload: "from near", QoS: 1})
+	b.far.expect("from near")
+	b.far.publish(protocol.Message{Topic: b.topic + "/both/far", Payload: "from far", QoS: 1, Retain: true})
+	near.expect("from near", "from far")
+	near.subscribe("both/#", 1)
+	near.expect("from far")
+	near.disconnect()
+}
+
 // loseSession takes the session over while Mosquitto is stopped. It comes back by itself, to its queue if the session lasts.
 // In MQTT 5 the bridge asks for no session expiry.
 func (b bridged) loseSession(lasts bool) {
@@ -119,7 +135,7 @@ func (r run) startBridge(port int, version, scheme string) (string, *os.Process)
 	r.Helper()
 	_, remote, _ := strings.Cut(brokers.url(0, scheme), "localhost:")
 	user := brokers.Users[0]
-	text := fmt.Sprintf(bridge, port, r.id, remote, user.Username, user.Password, version, r.id+"-bridge", r.topic, r.topic, r.topic)
+	text := fmt.Sprintf(bridge, port, r.id, remote, user.Username, user.Password, version, r.id+"-bridge", r.topic, r.topic, r.topic, r.topic)
 	if scheme == "mqtts" {
 		text += "bridge_cafile " + brokers.authority + "\n"
 	}

@@ -45,8 +45,7 @@ impl Access {
     ) -> Result<Arc<Principal>, Failure> {
         let (name, secret) = (username.unwrap_or_default(), password.unwrap_or_default());
         let client = Client { username: name, password: secret, client_id, peer, certificate, is_counted: false };
-        let is_anonymous = self.inner.options.anonymous && username.is_none() && password.is_none();
-        self.conclude(self.identify(client, is_anonymous).await, client_id)
+        self.conclude(self.identify(client).await, client_id)
     }
 
     /// Performs one step of an enhanced authentication with the method `SCRAM-SHA-256` or `JWT`. `exchange` is the state after
@@ -116,13 +115,15 @@ impl Access {
     }
 
     /// Finds out who a client is by what its CONNECT has.
-    async fn identify(&self, client: Client<'_>, is_anonymous: bool) -> Identified {
+    async fn identify(&self, client: Client<'_>) -> Identified {
         let users = self.users()?;
         let certified = users.certified(client.username, client.certificate);
         if let Some(principal) = certified.filter(|_| client.password.is_empty() && self.accepts(Credentials::X509)) {
             return Ok(principal.clone());
         }
-        if is_anonymous && self.accepts(Credentials::Anonymous) {
+        // Some libraries send empty fields instead of none.
+        let is_anonymous = client.username.is_empty() && client.password.is_empty();
+        if is_anonymous && self.inner.options.anonymous && self.accepts(Credentials::Anonymous) {
             return users.anonymous().ok_or(Refused::Unknown);
         }
         match self.service_account(&users, &client) {

@@ -422,7 +422,10 @@ mod tests {
         for (username, names) in [("press-1", &of_line), ("line-7", &of_gate), ("eve", &of_line)] {
             assert_eq!(enter(Some(username), None, names).await, Err(Failure::BadCredentials), "{username}");
         }
-        assert_eq!(enter(Some(""), None, &of_press).await, Err(Failure::BadCredentials), "it could be either");
+        assert_eq!(enter(Some(""), None, &of_press).await.as_deref(), Ok(""), "it could be either, so it is anonymous");
+        let only_certificates = access.accepting(&[covey_contract::config::Credentials::X509]);
+        let either = only_certificates.authenticate(Some(""), None, "c1", PEER, &of_press).await;
+        assert_eq!(either.unwrap_err(), Failure::BadCredentials);
         assert_eq!(enter(None, None, &of_gate).await.as_deref(), Ok(""), "anonymous");
         assert_eq!(enter(Some("line-7"), Some(b"x"), &of_line).await, Err(Failure::BadCredentials));
         assert_eq!(login(&access, "line-7", "").await.unwrap_err(), Failure::BadCredentials);

@@ -14,15 +14,16 @@ const WILL_RETAIN: u8 = 0x20;
 const PASSWORD: u8 = 0x40;
 const USER_NAME: u8 = 0x80;
 
-/// Decodes protocol name and level.
-pub(super) fn version(body: &mut Reader) -> Result<ProtocolVersion, DecodeError> {
+/// Decodes protocol name and level. Returns the version, and whether the client is a [bridge](Connect::is_bridge).
+pub(super) fn version(body: &mut Reader) -> Result<(ProtocolVersion, bool), DecodeError> {
     let name = body.binary()?;
     if name.as_ref() != b"MQTT" {
         return Err(DecodeError::UnsupportedVersion { what: "protocol name is not MQTT", clause: "MQTT-3.1.2-1" });
     }
     match body.u8()? {
-        4 => Ok(ProtocolVersion::V311),
-        5 => Ok(ProtocolVersion::V5),
+        4 => Ok((ProtocolVersion::V311, false)),
+        5 => Ok((ProtocolVersion::V5, false)),
+        Connect::LEVEL_OF_BRIDGE => Ok((ProtocolVersion::V311, true)),
         _ => Err(DecodeError::UnsupportedVersion { what: "protocol level is neither 4 nor 5", clause: "MQTT-3.1.2-2" }),
     }
 }
@@ -31,7 +32,7 @@ pub(super) fn version(body: &mut Reader) -> Result<ProtocolVersion, DecodeError>
 ///
 /// An empty client identifier without Clean Session is accepted in 3.1.1: the server has to answer it with return code
 /// 2 (3.1.1: [MQTT-3.1.3-8]), which is up to the caller.
-pub(super) fn decode(body: &mut Reader, version: ProtocolVersion) -> Result<Connect, DecodeError> {
+pub(super) fn decode(body: &mut Reader, version: ProtocolVersion, is_bridge: bool) -> Result<Connect, DecodeError> {
     let flags = body.u8()?;
     check_flags(flags, version)?;
     let keep_alive = body.u16()?;
@@ -45,6 +46,7 @@ pub(super) fn decode(body: &mut Reader, version: ProtocolVersion) -> Result<Conn
     let password: Option<Bytes> = if flags & PASSWORD == 0 { None } else { Some(body.binary()?) };
     Ok(Connect {
         protocol_version: version,
+        is_bridge,
         clean_start: flags & CLEAN_START != 0,
         keep_alive,
         client_id,

@@ -183,7 +183,7 @@ impl Decoder {
             return Ok(None);
         }
         let mut begin = Reader::new(Bytes::copy_from_slice(begin), self.users);
-        self.version = Some(connect::version(&mut begin)?);
+        self.version = Some(connect::version(&mut begin)?.0);
         Err(DecodeError::TooLarge { size, limit: self.connect_limit })
     }
 
@@ -231,9 +231,9 @@ impl Decoder {
     #[inline]
     fn packet(&mut self, first: u8, body: &mut Reader) -> Result<Packet, DecodeError> {
         let State::Open(version) = self.state else {
-            let version = connect::version(body)?;
+            let (version, is_bridge) = connect::version(body)?;
             self.version = Some(version);
-            let connect = connect::decode(body, version)?;
+            let connect = connect::decode(body, version, is_bridge)?;
             self.state = State::Open(version);
             return Ok(Packet::Connect(Box::new(connect)));
         };

@@ -10,7 +10,11 @@ use crate::wire::Sink;
 pub(super) fn connect<S: Sink>(connect: &Connect, out: &mut S) {
     let v5 = connect.protocol_version == ProtocolVersion::V5;
     out.binary(b"MQTT");
-    out.u8(if v5 { 5 } else { 4 });
+    out.u8(match connect.protocol_version {
+        ProtocolVersion::V5 => 5,
+        ProtocolVersion::V311 if connect.is_bridge => Connect::LEVEL_OF_BRIDGE,
+        ProtocolVersion::V311 => 4,
+    });
     out.u8(connect_flags(connect));
     out.u16(connect.keep_alive);
     if v5 {

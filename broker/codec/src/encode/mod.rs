@@ -97,6 +97,9 @@ fn checked_len(count: &Count) -> Result<usize, EncodeError> {
 fn check(packet: &Packet, version: ProtocolVersion) -> Result<(), EncodeError> {
     match packet {
         Packet::Connect(connect) if connect.protocol_version != version => Err(EncodeError::NotInVersion),
+        Packet::Connect(connect) if connect.is_bridge && version == ProtocolVersion::V5 => {
+            Err(EncodeError::NotInVersion)
+        }
         Packet::Auth(_) if version == ProtocolVersion::V311 => Err(EncodeError::NotInVersion),
         Packet::ConnAck(ack) if version == ProtocolVersion::V311 && ack.reason.connect_return_code().is_none() => {
             Err(EncodeError::NotInVersion)

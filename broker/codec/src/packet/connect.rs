@@ -13,6 +13,9 @@ use crate::text::MqttStr;
 pub struct Connect {
     /// Protocol version of the connection.
     pub protocol_version: ProtocolVersion,
+    /// Whether the client says that it is another broker, by the highest bit of the protocol level. Mosquitto has added that bit
+    /// to MQTT 3.1.1; it is not in the standard. Always `false` in MQTT 5.
+    pub is_bridge: bool,
     /// Clean Start; Clean Session in 3.1.1.
     pub clean_start: bool,
     /// Keep alive in seconds; 0 turns it off.
@@ -30,10 +33,14 @@ pub struct Connect {
 }
 
 impl Connect {
+    /// Protocol level of a [bridge](Self::is_bridge).
+    pub(crate) const LEVEL_OF_BRIDGE: u8 = 0x84;
+
     /// Creates a CONNECT with Clean Start and without keep alive, will, credentials and properties.
     pub fn new(protocol_version: ProtocolVersion, client_id: MqttStr) -> Self {
         Self {
             protocol_version,
+            is_bridge: false,
             clean_start: true,
             keep_alive: 0,
             client_id,
@@ -49,6 +56,7 @@ impl fmt::Debug for Connect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connect")
             .field("protocol_version", &self.protocol_version)
+            .field("is_bridge", &self.is_bridge)
             .field("clean_start", &self.clean_start)
             .field("keep_alive", &self.keep_alive)
             .field("client_id", &self.client_id)

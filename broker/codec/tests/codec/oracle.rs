@@ -258,8 +258,8 @@ fn oracles_are_laxer_about_mutated_packets_where_it_is_listed_and_stricter_nowhe
         let ours = corpus::decoder(*version, *on).decode(&mut buffer);
         for oracle in ORACLES {
             match &ours {
-                // An oracle decodes one complete packet of a known version.
-                Ok(Some(Packet::Connect(connect))) if connect.protocol_version != *version => {}
+                // An oracle decodes one complete packet of a known, standard version.
+                Ok(Some(Packet::Connect(connect))) if connect.protocol_version != *version || connect.is_bridge => {}
                 Ok(Some(packet)) if buffer.is_empty() => {
                     differs.extend(compare(oracle, *version, *on, &mutated, packet));
                 }

@@ -213,6 +213,8 @@ fn connect(version: ProtocolVersion) -> impl Strategy<Value = Connect> {
     (any::<bool>(), any::<u16>(), text(), of(will(version)), of(text()), of(bytes()), properties).prop_map(
         move |(clean_start, keep_alive, client_id, will, username, password, properties)| Connect {
             protocol_version: version,
+            // The oracles do not know bridges.
+            is_bridge: false,
             clean_start,
             keep_alive,
             client_id,

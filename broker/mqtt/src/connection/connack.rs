@@ -34,7 +34,7 @@ pub(super) fn connack(
     properties.authentication_method.clone_from(&connect.properties.authentication_method);
     properties.server_keep_alive = lowered;
     properties.wildcard_subscription_available = Some(true);
-    properties.subscription_identifiers_available = Some(true);
+    properties.subscription_identifiers_available = Some(limits.subscription_identifiers);
     properties.shared_subscription_available = Some(true);
     (connack, lowered.unwrap_or(connect.keep_alive))
 }

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use tracing::debug;
 use uuid::Uuid;
 
+use super::accepts::Accepts;
 use super::arrival::Arrival;
 use super::auth::{Handshake, Login};
 use super::close::{Refusal, Rejected};
@@ -22,7 +23,7 @@ use super::denials::WillHead;
 use super::forwarded;
 use super::guard::{Denial, Guard, Principal};
 use super::keep_alive::KeepAlive;
-use super::open::{Accepts, Connection, Parts};
+use super::open::{Connection, Parts};
 use super::owned::Owned;
 use super::quota::{Full, Seat};
 use super::refusals::for_log;
@@ -211,11 +212,11 @@ async fn admit<IO: AsyncRead + AsyncWrite + Unpin, N: Sessions, G: Guard>(
     let (slot, admitted_under) = (take_slot()?, *revision.borrow());
     let principal = refreshed(principal, &revision, &client_id, &*context.guard, version)?;
     let (will, seat) = check_user(connect, &*principal, &client_id, context)?;
-    let (expiry, accepts) = (session_expiry(connect, assigned, limits), Accepts::of(connect));
+    let (expiry, accepts) = (session_expiry(connect, assigned, limits), Accepts::of(connect, limits));
     let (mut connack, keep_alive) = connack(connect, assigned.then_some(&client_id), expiry, limits);
     connack.properties.authentication_data = last_data;
     check_size(&connack, handshake.output, version)?;
-    let request = request(connect, &*principal, admitted_under, &client_id, expiry);
+    let request = request(connect, &*principal, admitted_under, &client_id, expiry, accepts);
     let mut connected =
         context.sessions.connect(request).await.map_err(|code| refused(code, "session was not opened"))?;
     let (present, peer) = (connected.session_present && !connect.clean_start, arrival.address);
@@ -258,6 +259,7 @@ fn request(
     revision: u64,
     client_id: &MqttStr,
     expiry: Duration,
+    accepts: Accepts,
 ) -> ConnectRequest {
     ConnectRequest {
         client_id: client_id.clone(),
@@ -266,7 +268,7 @@ fn request(
         version: connect.protocol_version,
         clean_start: connect.clean_start,
         expiry,
-        receive_maximum: Accepts::of(connect).receive_maximum,
+        receive_maximum: accepts.receive_maximum,
         will_delay: will_delay(connect),
         will: connect.will.take().map(will_message),
         access_revision: user.is_in_document().then_some(revision),

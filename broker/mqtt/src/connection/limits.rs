@@ -1,5 +1,6 @@
 //! The bounds of connections, for a node and for each of its listeners.
 
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use covey_contract::config::{Config, Flapping, Listener, Rates};
@@ -31,6 +32,10 @@ pub struct Limits {
     pub connect_bytes_max: usize,
     /// Publishes at QoS 1 and 2 that a client may have unacknowledged; never zero.
     pub receive_maximum: u16,
+    /// Deliveries at QoS 1 and 2 that any client may have unacknowledged; never zero.
+    pub max_inflight: u16,
+    /// Whether clients may give their subscriptions identifiers. Otherwise the broker sends none either.
+    pub subscription_identifiers: bool,
     /// Highest topic alias that a client may use. With 0 the broker sends no aliases either.
     pub topic_alias_maximum: u16,
     /// Bytes of unanswered packets of a client, for publishes and for other requests each. Above it the connection is
@@ -73,6 +78,8 @@ impl Limits {
             connect_size_max: CONNECT_SIZE_MAX,
             connect_bytes_max: CONNECT_BYTES_MAX,
             receive_maximum: config.mqtt.receive_maximum.max(1),
+            max_inflight: config.mqtt.max_inflight.map_or(u16::MAX, NonZeroU16::get),
+            subscription_identifiers: config.mqtt.subscription_identifiers,
             topic_alias_maximum: config.mqtt.topic_alias_maximum,
             held_bytes_max: HELD_BYTES_MAX.max(usize::try_from(config.mqtt.max_packet_size).unwrap_or(usize::MAX)),
             max_subscriptions: usize::try_from(config.sessions.max_subscriptions).unwrap_or(usize::MAX),

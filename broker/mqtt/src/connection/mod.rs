@@ -19,6 +19,7 @@
 //!
 //! Each turn of the loop handles one event, then what else is ready, up to a number of packets, and then writes once.
 
+mod accepts;
 mod aliases;
 mod arrival;
 mod auth;

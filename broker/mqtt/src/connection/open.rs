@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use covey_codec::packet::{Connect, Disconnect};
+use covey_codec::packet::Disconnect;
 use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, ReasonCode};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::info;
 use tracing::span::EnteredSpan;
 
+use super::accepts::{Accepts, Wish};
 use super::aliases::{Aliases, SentAliases};
 use super::auth::Login;
 use super::checks::Checks;
@@ -80,28 +81,6 @@ pub(super) struct Parts<N: Sessions, G: Guard> {
     pub(super) accepts: Accepts,
 }
 
-/// Limits and wishes that the client stated in its CONNECT.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Accepts {
-    /// Receive Maximum: deliveries above QoS 0 that may be unacknowledged.
-    pub(super) receive_maximum: u16,
-    /// Topic Alias Maximum.
-    topic_alias_maximum: Option<u16>,
-    /// Request Problem Information: reason strings in acknowledgements ([MQTT-3.1.2-29]).
-    reasons: bool,
-}
-
-impl Accepts {
-    pub(super) fn of(connect: &Connect) -> Self {
-        let properties = &connect.properties;
-        Self {
-            receive_maximum: properties.receive_maximum.unwrap_or(u16::MAX),
-            topic_alias_maximum: properties.topic_alias_maximum,
-            reasons: properties.request_problem_information != Some(false),
-        }
-    }
-}
-
 /// A connection whose client was admitted.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct Connection<N: Sessions, G: Guard> {
@@ -153,8 +132,8 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     pub(super) gathers_until: Instant,
     /// True once a publish got no answer for lack of room. Later ones are not taken, so the client resends all in order.
     pub(super) is_out_of_room: bool,
-    /// Whether the client accepts reason strings ([MQTT-3.1.2-29]).
-    pub(super) wants_reasons: bool,
+    /// What the client has asked for in its CONNECT.
+    pub(super) wish: Option<Wish>,
     /// Whether deliveries are checked against the rules: there may be messages of subscriptions that are allowed in
     /// part, or that were allowed under other rules, because the session was resumed or the rules have changed.
     pub(super) checks_deliveries: bool,
@@ -220,7 +199,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             has_delivered: false,
             gathers_until: Instant::now(),
             is_out_of_room: false,
-            wants_reasons: parts.accepts.reasons,
+            wish: parts.accepts.wish,
             checks_deliveries: parts.is_resumed,
             denials: 0,
             will: parts.will,

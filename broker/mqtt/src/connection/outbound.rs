@@ -8,6 +8,7 @@ use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
+use super::accepts::Wish;
 use super::aliases::Alias;
 use super::close::{Closed, Ending};
 use super::deliveries::{Admitted, Outgoing};
@@ -222,7 +223,8 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             self.context.observer().dropped_expired(qos);
             return self.acknowledge(packet_id);
         }
-        if !subscription_identifiers.is_empty() {
+        // A session can have identifiers from the time before they were switched off.
+        if !subscription_identifiers.is_empty() && self.context.limits().subscription_identifiers {
             properties.to_mut().subscription_identifiers = subscription_identifiers;
         }
         let publish = PublishRef {
@@ -297,7 +299,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         packet: impl Fn(AckProperties) -> Packet,
         denied: Option<Denied>,
     ) -> Result<(), Ending> {
-        let wanted = self.wants_reasons && self.version == ProtocolVersion::V5;
+        let wanted = self.wish == Some(Wish::Reasons);
         if let Some(reason) = denied.filter(|_| wanted).and_then(|denied| MqttStr::try_from(denied.to_string()).ok()) {
             let explained = packet(AckProperties { reason_string: Some(reason), ..AckProperties::default() });
             if self.output.push(&explained).is_ok() {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use covey_codec::packet::{Subscribe, Subscription as Wanted, Unsubscribe};
+use covey_codec::topic::is_shared;
 use covey_codec::{MqttStr, PacketId, ReasonCode};
 use covey_contract::access::OnDenial;
 use covey_contract::log_limited;
@@ -13,6 +14,7 @@ use futures::stream::FuturesOrdered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 
+use super::accepts::Wish;
 use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
@@ -76,6 +78,14 @@ impl Removal {
 
 impl<N: Sessions, G: Guard> Connection<N, G> {
     pub(super) fn on_subscribe(&mut self, packet: Subscribe, size: usize) -> Result<(), Ending> {
+        // MQTT 5, 3.2.2.3.12.
+        if packet.properties.subscription_identifier.is_some() && !self.context.limits().subscription_identifiers {
+            return Err(Ending::told(
+                Closed::ProtocolError,
+                ReasonCode::SubscriptionIdentifiersNotSupported,
+                "SUBSCRIBE has an identifier, and mqtt.subscriptionIdentifiers is false",
+            ));
+        }
         let count = packet.subscriptions.len();
         let size = self.admit_request(size, count)?;
         let (refused, admitted, passed, parts) = (Vec::with_capacity(count), Vec::new(), Vec::new(), Parts::new());
@@ -94,7 +104,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             request.refused.push(refusal);
             if refusal.is_none() {
                 // Recorded at once, so that it is checked again if the rules change before the answer.
-                let admitted = to_session(wanted, identifier);
+                let admitted = to_session(wanted, identifier, self.wish == Some(Wish::Bridge));
                 request
                     .passed
                     .push((admitted.filter.clone(), self.filters.request(admitted.filter.clone(), admitted.qos)));
@@ -218,13 +228,15 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
     }
 }
 
-fn to_session(wanted: &Wanted, identifier: Option<u32>) -> Subscription {
+/// Returns the subscription for the session. A bridge gets the two options that MQTT 3.1.1 cannot express, as it does from Mosquitto
+/// (docs/adr/0102-bridges.md). A shared subscription must not have No Local ([MQTT-3.8.3-4]).
+fn to_session(wanted: &Wanted, identifier: Option<u32>, is_bridge: bool) -> Subscription {
     let options = wanted.options;
     Subscription {
         filter: wanted.filter.detached(),
         qos: grantable_qos(&wanted.filter, options.qos),
-        no_local: options.no_local,
-        retain_as_published: options.retain_as_published,
+        no_local: options.no_local || (is_bridge && !is_shared(&wanted.filter)),
+        retain_as_published: options.retain_as_published || is_bridge,
         retain_handling: options.retain_handling as u8,
         identifier,
     }

@@ -274,8 +274,11 @@ async fn anonymous_clients_have_the_rights_of_the_user_without_name() {
     assert!(!may_publish(&principal, "private"));
     assert!(access.refresh(&principal, "c").is_some());
     assert_eq!(login(&access, "", "secret").await.unwrap_err(), Failure::BadCredentials);
+    assert_eq!(login(&access, "ann", "").await.unwrap_err(), Failure::BadCredentials);
+    assert!(login(&access, "", "").await.unwrap().is_anonymous());
 
     let strict = disk.open();
+    assert_eq!(login(&strict, "", "").await.unwrap_err(), Failure::BadCredentials);
     assert_eq!(strict.authenticate(None, None, "c", PEER, &[]).await.unwrap_err(), Failure::BadCredentials);
     assert!(strict.refresh(&principal, "c").is_none());
 }

@@ -17,6 +17,7 @@ mod rollout;
 mod service;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use covey_contract::bans::Ban;
@@ -347,6 +348,9 @@ fn mqtt(spec: &MqttClusterSpec, problems: &mut Problems) -> config::Mqtt {
     problems.expect(fits, "mqtt.maxPacketSize must be between 1Ki and 16Mi");
     problems.range("mqtt.maxConnectionsPerNode", spec.mqtt.max_connections_per_node, 1_000_000);
     problems.range("mqtt.receiveMaximum", spec.mqtt.receive_maximum.into(), 65_535);
+    if let Some(count) = spec.mqtt.max_inflight {
+        problems.range("mqtt.maxInflight", count.into(), 128);
+    }
     let is_topic = |text: &str| text.len() <= 1024 && !text.contains(['+', '#']) && access::check_filter(text).is_ok();
     problems.expect(
         spec.mqtt.response_information.as_deref().is_none_or(is_topic),
@@ -356,7 +360,9 @@ fn mqtt(spec: &MqttClusterSpec, problems: &mut Problems) -> config::Mqtt {
         max_connections: spec.mqtt.max_connections_per_node,
         max_packet_size: u32::try_from(max_packet_size).unwrap_or(u32::MAX),
         receive_maximum: spec.mqtt.receive_maximum,
+        max_inflight: spec.mqtt.max_inflight.and_then(NonZeroU16::new),
         topic_alias_maximum: spec.mqtt.topic_alias_maximum,
+        subscription_identifiers: spec.mqtt.subscription_identifiers,
         max_retained_bytes: problems.bytes("mqtt.maxRetainedBytes", &spec.mqtt.max_retained_bytes),
         retained_rate_per_user: rates::retained(spec.mqtt.retained_rate_per_user, problems),
         // Connections may hold twice as much, and retained messages half of the memory.

@@ -6,7 +6,7 @@ use covey_codec::{Packet, QoS, ReasonCode};
 use super::client::{connect, id, publish, subscribe, text};
 use super::counts::Count;
 use super::deliver::{delivery, to_topic};
-use super::{Bench, SECOND, V5, limits};
+use super::{Bench, SECOND, V5, V311, limits};
 use crate::connection::{Limits, Rejected};
 use crate::session::Event;
 
@@ -69,6 +69,25 @@ async fn only_publishes_wait_while_the_client_can_receive_no_more_4_9_0_3() {
     client.send(Packet::PubAck(Ack::success(id(1)))).await;
     let Packet::Publish(second) = client.recv().await else { panic!("no message") };
     assert_eq!(second.packet_id, Some(id(2)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lower_of_max_inflight_and_receive_maximum_bounds_the_unacknowledged_deliveries() {
+    for (version, receive_maximum, window) in [(V311, None, 2), (V5, None, 2), (V5, Some(3), 2), (V5, Some(1), 1)] {
+        let bench = Bench::with(Limits { max_inflight: 2, ..limits() });
+        let mut request = connect(version);
+        request.properties.receive_maximum = receive_maximum;
+        let mut client = bench.connect_with(request).await;
+        for packet in 1..=3 {
+            bench.fake.tell(Event::Deliver(delivery(QoS::AtLeastOnce, Some(packet), 0))).await;
+        }
+        for _ in 0..window {
+            assert!(matches!(client.recv().await, Packet::Publish(_)));
+        }
+        client.expect_silence(SECOND).await;
+        client.send(Packet::PubAck(Ack::success(id(1)))).await;
+        assert!(matches!(client.recv().await, Packet::Publish(next) if next.packet_id == Some(id(window + 1))));
+    }
 }
 
 /// Returns a PUBLISH with topic alias 1.

@@ -65,6 +65,8 @@ fn limits() -> Limits {
         connect_size_max: 3000,
         connect_bytes_max: 6000,
         receive_maximum: 4,
+        max_inflight: u16::MAX,
+        subscription_identifiers: true,
         topic_alias_maximum: 2,
         held_bytes_max: 8192,
         max_subscriptions: 3,

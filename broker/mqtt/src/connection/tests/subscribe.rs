@@ -110,6 +110,39 @@ async fn the_options_of_a_subscription_reach_the_session_3_8_3_1() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_bridge_gets_the_retain_flag_as_published_and_none_of_its_own_messages() {
+    for is_bridge in [true, false] {
+        let bench = Bench::new();
+        let mut client = bench.connect_with(Connect { is_bridge, ..connect(V311) }).await;
+        client.send(subscribe(1, &[("a", QOS1), ("$share/g/a", QOS1)])).await;
+        client.suback().await;
+        let calls = bench.fake.calls();
+        let [Call::Subscribe(made)] = &calls[..] else { panic!("{calls:?}") };
+        let options: Vec<_> = made.iter().map(|made| (made.no_local, made.retain_as_published)).collect();
+        assert_eq!(options, [(is_bridge, is_bridge), (false, is_bridge)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_without_subscription_identifiers_says_so_sends_none_and_accepts_none_3_2_2_3_12() {
+    let bench = Bench::with(Limits { subscription_identifiers: false, ..limits() });
+    let (mut client, connack) = bench.try_connect(connect(V5)).await;
+    assert_eq!(connack.properties.subscription_identifiers_available, Some(false));
+    client.send(subscribe(1, &[("t", QOS1)])).await;
+    assert_eq!(client.suback().await.reasons, [ReasonCode::GrantedQos1]);
+
+    let queued_before = Delivery { subscription_identifiers: vec![1, 2], ..*delivery(QOS1, Some(1), 0) };
+    bench.fake.tell(Event::Deliver(Box::new(queued_before))).await;
+    let Packet::Publish(arrived) = client.recv().await else { panic!("no message") };
+    assert!(arrived.properties.subscription_identifiers.is_empty(), "{arrived:?}");
+
+    let properties = SubscribeProperties { subscription_identifier: Some(1), user_properties: Vec::new() };
+    let Packet::Subscribe(plain) = subscribe(2, &[("t", QOS1)]) else { panic!("no SUBSCRIBE") };
+    client.send(Packet::Subscribe(Subscribe { properties, ..plain })).await;
+    client.expect_end(ReasonCode::SubscriptionIdentifiersNotSupported).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_share_is_checked_at_the_qos_that_it_is_granted_also_after_a_change_of_the_rules() {
     let bench = Bench::new();
     let mut client = bench.connect(V5).await;
