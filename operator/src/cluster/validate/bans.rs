@@ -40,7 +40,9 @@ fn parse(ban: &covey_crds::Ban) -> Result<Ban, String> {
         (None, None, Some(address)) => Clients::Address(block(address)?),
         _ => return Err("must have exactly one of clientId, user and address".into()),
     };
-    let until = ban.until.as_ref().map(|text| text.parse::<Timestamp>()).transpose();
+    // A timestamp ends on 30 December 9999, and the day after that is a common way to write "never".
+    let until = ban.until.as_ref().filter(|text| !text.starts_with("9999-12-3"));
+    let until = until.map(|text| text.parse::<Timestamp>()).transpose();
     let until = until.map_err(|_| "has an end that is no time such as 2026-12-24T18:00:00Z".to_owned())?;
     Ok(Ban { clients, until: until.map(Timestamp::as_second), reason: ban.reason.clone().unwrap_or_default() })
 }

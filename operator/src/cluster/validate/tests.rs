@@ -81,6 +81,7 @@ fn a_manifest_that_no_api_server_saw_is_refused_in_sentences() {
         ("{resources: {limits: {cpu: 0}}}", "limits.cpu must be more than 0"),
         ("{mqtt: {maxRetainedBytes: 1Gi}}", "half of resources.limits.memory"),
         ("{sessions: {maxQueuedBytes: 0}}", "maxQueuedBytes must be at least 1Ki"),
+        ("{mqtt: {maxInflight: 0}}", "mqtt.maxInflight must be between 1 and 128"),
         ("{mqtt: {retainedRatePerUser: 0}}", "mqtt.retainedRatePerUser must be"),
         ("{sessions: {maxQueuedBytesPerUser: 1023Ki}}", "maxQueuedBytesPerUser must be at least 1Mi"),
         ("{fence: {closeClientsAfter: 0s}}", "between 1s and 10m"),
@@ -113,6 +114,12 @@ fn a_ban_that_is_not_valid_holds_up_no_other() {
         "{replicas: 0, bans: [{}, {user: ann, until: '2026-12-24T18:00:00Z', reason: loud}, {address: 10.0.0.1}]}";
     let bans: Vec<String> = basics(&cluster(spec), 0).bans.iter().map(Ban::to_string).collect();
     assert_eq!(bans, ["user \"ann\" is banned: \"loud\"", "address 10.0.0.1/32 is banned"]);
+}
+
+#[test]
+fn a_ban_until_the_last_day_of_the_calendar_has_no_end() {
+    let bans = validated("{bans: [{user: ann, until: '9999-12-31T23:59:59Z'}]}").unwrap().bans;
+    assert!(matches!(bans[..], [Ban { until: None, .. }]), "{bans:?}");
 }
 
 #[test]
