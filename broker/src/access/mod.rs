@@ -55,7 +55,6 @@ use covey_mqtt::listener::Secret;
 use covey_node::WillAuthor;
 use covey_supervise::sleep_period;
 use futures::future::{join, join_all};
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -178,10 +177,8 @@ struct Inner {
     sources: Vec<Arc<dyn UserSource>>,
     /// Revision of the last refused document that is newer than the enforced one, and why it was refused.
     rejected: ArcSwapOption<(u64, String)>,
-    /// Held while a document is read and compiled. Only blocking threads take it.
-    loading: Mutex<Loading>,
-    /// Held by the call whose thread has `loading` or waits for it. A thread cannot be cancelled, so the other calls wait here.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a document is read and compiled. Callers lock it before they start a blocking thread, which cannot be cancelled.
+    loading: Arc<tokio::sync::Mutex<Loading>>,
 }
 
 /// State of document loading.
@@ -221,7 +218,7 @@ impl Access {
 
     fn open_with(options: Options, sources: impl FnOnce(SourceContext) -> Vec<Arc<dyn UserSource>>) -> Self {
         let context = SourceContext::new(options.observer.clone(), options.hash_bytes);
-        let inner = Inner {
+        let mut inner = Inner {
             passwords: context.passwords.clone(),
             revision: context.revision.clone(),
             sources: sources(context),
@@ -230,18 +227,16 @@ impl Access {
             bans: Bans::default(),
             denials: Denials::default(),
             rejected: ArcSwapOption::empty(),
-            loading: Mutex::default(),
-            turn: Arc::default(),
+            loading: Arc::default(),
         };
-        let access = Self { inner: Arc::new(inner), accepted: Credentials::ALL.into() };
-        let mut loading = access.inner.loading.lock();
-        if let Some((candidate, keep)) = candidate::read_copy(&access.inner.options.data) {
-            access.inner.consider(&mut loading, candidate, keep);
+        let mut loading = Loading::default();
+        if let Some((candidate, keep)) = candidate::read_copy(&inner.options.data) {
+            inner.consider(&mut loading, candidate, keep);
         }
-        access.inner.look_at_mount(&mut loading);
-        access.inner.look_at_bans(&mut loading);
-        drop(loading);
-        access
+        inner.look_at_mount(&mut loading);
+        inner.look_at_bans(&mut loading);
+        inner.loading = Arc::new(loading.into());
+        Self { inner: Arc::new(inner), accepted: Credentials::ALL.into() }
     }
 
     /// Polls the mounted Secret until shutdown and enforces newer documents and other bans. Keeps the rules of users from other
@@ -298,12 +293,8 @@ impl Access {
         &self,
         step: impl FnOnce(&Inner, &mut Loading) + Send + 'static,
     ) -> Result<(), tokio::task::JoinError> {
-        let (inner, turn) = (self.inner.clone(), self.inner.turn.clone().lock_owned().await);
-        let run = move || {
-            step(&inner, &mut inner.loading.lock());
-            drop(turn);
-        };
-        tokio::task::spawn_blocking(run).await
+        let (inner, mut loading) = (self.inner.clone(), self.inner.loading.clone().lock_owned().await);
+        tokio::task::spawn_blocking(move || step(&inner, &mut loading)).await
     }
 
     /// Returns the enforced revision with its size, and the last refused revision if it is newer.

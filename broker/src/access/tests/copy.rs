@@ -46,9 +46,9 @@ async fn documents_that_were_given_up_do_not_wait_for_a_slow_copy() {
     let disk = Disk::new();
     let access = disk.open();
     let documents: Vec<_> = (0..5).map(|_| Bytes::from(vec![b' '; 100])).collect();
-    let _writing_the_copy = access.inner.loading.lock();
+    let _writing_the_copy = access.inner.loading.lock().await;
     for document in &documents {
         assert!(futures::FutureExt::now_or_never(access.apply(document.clone())).is_none());
     }
-    assert_eq!(documents.iter().filter(|document| !document.is_unique()).count(), 1);
+    assert_eq!(documents.iter().filter(|document| !document.is_unique()).count(), 0);
 }

@@ -351,7 +351,7 @@ async fn the_higher_revision_wins_whichever_way_it_comes() {
     let access = disk.open();
     assert_eq!(access.status().revision, 5);
     disk.mount(&ann(6));
-    access.inner.look_at_mount(&mut access.inner.loading.lock());
+    access.inner.look_at_mount(&mut *access.inner.loading.lock().await);
     assert_eq!(access.status().revision, 6);
     assert_eq!(disk.open().status().revision, 6);
     assert_eq!(disk.counts.enforced.load(Ordering::Relaxed), 6);
@@ -485,6 +485,6 @@ async fn half_a_secret_waits_for_the_rest() {
     let access = disk.open();
     assert_eq!((access.status().revision, access.status().rejected_revision), (0, 0));
     std::fs::write(disk.mount.path().join("..2/users-0.json"), part).unwrap();
-    access.inner.look_at_mount(&mut access.inner.loading.lock());
+    access.inner.look_at_mount(&mut *access.inner.loading.lock().await);
     assert_eq!(access.status().revision, 2);
 }
