@@ -51,6 +51,10 @@ async fn a_generated_secret_is_copied_while_both_sides_want_it_and_no_other_is_t
     change(client, "default/worker", publish(&["shy", "apps"])).await.unwrap();
     gone(client, "jobs").await;
     says(client, "default/worker", "Copied").await;
+    label(client, "shy", json!({})).await;
+    gone(client, "shy").await;
+    label(client, "shy", consent()).await;
+    until("the copy after the second consent", async || secret(client, "shy", COPY).await.is_some()).await;
     Box::pin(a_consent_is_withdrawn_while_the_user_cannot_be_parsed(client)).await;
 
     operator.signal("TERM");
