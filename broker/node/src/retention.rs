@@ -12,7 +12,6 @@ use covey_core::retained::Entry;
 use covey_raft::RaftGroups;
 use covey_supervise::sleep_period;
 use covey_types::GroupId;
-use tokio::time::timeout;
 
 use crate::clock;
 use crate::marks::Marks;
@@ -60,8 +59,7 @@ impl Retention {
         {
             let time = self.retained.time_for_entry();
             let entry = Entry { time, bounds_expiry: true, forget_through: Some(index), ..Entry::default() };
-            let proposed = self.raft.propose_at_leader(GroupId::RETAINED, entry.encode());
-            if !matches!(timeout(INTERVAL, proposed).await, Ok(Ok(_))) {
+            if self.raft.propose_within(GroupId::RETAINED, entry.encode(), INTERVAL).await.is_none() {
                 return;
             }
         }

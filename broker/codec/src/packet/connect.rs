@@ -13,8 +13,8 @@ use crate::text::MqttStr;
 pub struct Connect {
     /// Protocol version of the connection.
     pub protocol_version: ProtocolVersion,
-    /// Whether the client says that it is another broker, by the highest bit of the protocol level. Mosquitto has added that bit
-    /// to MQTT 3.1.1; it is not in the standard. Always `false` in MQTT 5.
+    /// True if the protocol level has its highest bit set, which marks a bridge. This is Mosquitto's extension of
+    /// MQTT 3.1.1. Always `false` in MQTT 5.
     pub is_bridge: bool,
     /// Clean Start; Clean Session in 3.1.1.
     pub clean_start: bool,

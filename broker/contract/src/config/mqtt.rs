@@ -20,7 +20,7 @@ pub struct Mqtt {
     pub max_inflight: Option<NonZeroU16>,
     /// Highest topic alias that a client may use; 0 means none.
     pub topic_alias_maximum: u16,
-    /// Whether clients may give their subscriptions identifiers.
+    /// Enables subscription identifiers (MQTT 5, 3.8.2.1.2).
     pub subscription_identifiers: bool,
     /// Bytes of retained messages in the cluster.
     pub max_retained_bytes: u64,
@@ -30,7 +30,7 @@ pub struct Mqtt {
     pub max_buffered_bytes: u64,
     /// Longest keep alive of MQTT 5 clients in seconds; 0 accepts any, and none.
     pub max_keep_alive: u16,
-    /// Whether a subscription is granted whose filter the rules allow only in part. What they deny is not delivered.
+    /// If true, the broker grants a filter that the rules allow only in part, and withholds the denied messages.
     pub grants_in_part: bool,
     /// Rates of clients.
     pub rates: Rates,

@@ -1,23 +1,23 @@
-//! What a client accepts from the broker, as its CONNECT says (MQTT 5, 3.1.2.11).
+//! The limits and options that a client sets in its CONNECT (MQTT 5, 3.1.2.11).
 
 use covey_codec::ProtocolVersion;
 use covey_codec::packet::Connect;
 
 use super::Limits;
 
-/// Limits and wishes of a client, within the limits of the broker.
+/// Limits and options of a client, lowered to the limits of the broker.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Accepts {
     /// Deliveries above QoS 0 that may be unacknowledged: the Receive Maximum, or [`Limits::max_inflight`] if that is less.
     pub(super) receive_maximum: u16,
     /// Topic Alias Maximum.
     pub(super) topic_alias_maximum: Option<u16>,
-    pub(super) wish: Option<Wish>,
+    pub(super) feature: Option<Feature>,
 }
 
-/// What a client asks for besides its limits. Each version has one such request.
+/// An optional feature that a CONNECT enables. Each protocol version has one, so a connection never has both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum Feature {
     /// Reason strings in acknowledgements, by the Request Problem Information of MQTT 5 ([MQTT-3.1.2-29]).
     Reasons,
     /// The subscriptions of a [bridge](Connect::is_bridge), in MQTT 3.1.1.
@@ -30,9 +30,11 @@ impl Accepts {
         Self {
             receive_maximum: properties.receive_maximum.unwrap_or(u16::MAX).min(limits.max_inflight),
             topic_alias_maximum: properties.topic_alias_maximum,
-            wish: match connect.protocol_version {
-                ProtocolVersion::V5 => (properties.request_problem_information != Some(false)).then_some(Wish::Reasons),
-                ProtocolVersion::V311 => connect.is_bridge.then_some(Wish::Bridge),
+            feature: match connect.protocol_version {
+                ProtocolVersion::V5 => {
+                    (properties.request_problem_information != Some(false)).then_some(Feature::Reasons)
+                }
+                ProtocolVersion::V311 => connect.is_bridge.then_some(Feature::Bridge),
             },
         }
     }

@@ -34,7 +34,7 @@ pub struct Limits {
     pub receive_maximum: u16,
     /// Deliveries at QoS 1 and 2 that any client may have unacknowledged; never zero.
     pub max_inflight: u16,
-    /// Whether clients may give their subscriptions identifiers. Otherwise the broker sends none either.
+    /// Enables subscription identifiers. If false, the broker neither accepts nor sends them.
     pub subscription_identifiers: bool,
     /// Highest topic alias that a client may use. With 0 the broker sends no aliases either.
     pub topic_alias_maximum: u16,

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::info;
 use tracing::span::EnteredSpan;
 
-use super::accepts::{Accepts, Wish};
+use super::accepts::{Accepts, Feature};
 use super::aliases::{Aliases, SentAliases};
 use super::auth::Login;
 use super::checks::Checks;
@@ -132,8 +132,8 @@ pub(super) struct Connection<N: Sessions, G: Guard> {
     pub(super) gathers_until: Instant,
     /// True once a publish got no answer for lack of room. Later ones are not taken, so the client resends all in order.
     pub(super) is_out_of_room: bool,
-    /// What the client has asked for in its CONNECT.
-    pub(super) wish: Option<Wish>,
+    /// The optional feature that the CONNECT has enabled.
+    pub(super) feature: Option<Feature>,
     /// Whether deliveries are checked against the rules: there may be messages of subscriptions that are allowed in
     /// part, or that were allowed under other rules, because the session was resumed or the rules have changed.
     pub(super) checks_deliveries: bool,
@@ -199,7 +199,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             has_delivered: false,
             gathers_until: Instant::now(),
             is_out_of_room: false,
-            wish: parts.accepts.wish,
+            feature: parts.accepts.feature,
             checks_deliveries: parts.is_resumed,
             denials: 0,
             will: parts.will,

@@ -8,7 +8,7 @@ use covey_codec::{MqttStr, Packet, PacketId, ProtocolVersion, QoS, ReasonCode};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use super::accepts::Wish;
+use super::accepts::Feature;
 use super::aliases::Alias;
 use super::close::{Closed, Ending};
 use super::deliveries::{Admitted, Outgoing};
@@ -299,7 +299,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
         packet: impl Fn(AckProperties) -> Packet,
         denied: Option<Denied>,
     ) -> Result<(), Ending> {
-        let wanted = self.wish == Some(Wish::Reasons);
+        let wanted = self.feature == Some(Feature::Reasons);
         if let Some(reason) = denied.filter(|_| wanted).and_then(|denied| MqttStr::try_from(denied.to_string()).ok()) {
             let explained = packet(AckProperties { reason_string: Some(reason), ..AckProperties::default() });
             if self.output.push(&explained).is_ok() {

@@ -14,7 +14,7 @@ use futures::stream::FuturesOrdered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 
-use super::accepts::Wish;
+use super::accepts::Feature;
 use super::close::{Closed, Ending};
 use super::guard::{Denied, Guard, Principal};
 use super::open::{Connection, TURN};
@@ -104,7 +104,7 @@ impl<N: Sessions, G: Guard> Connection<N, G> {
             request.refused.push(refusal);
             if refusal.is_none() {
                 // Recorded at once, so that it is checked again if the rules change before the answer.
-                let admitted = to_session(wanted, identifier, self.wish == Some(Wish::Bridge));
+                let admitted = to_session(wanted, identifier, self.feature == Some(Feature::Bridge));
                 request
                     .passed
                     .push((admitted.filter.clone(), self.filters.request(admitted.filter.clone(), admitted.qos)));

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use covey_raft::RaftGroups;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::harness::{GROUP, TestCluster, command, quiet};
+use crate::harness::{GROUP, TestCluster, command, eventually, quiet};
 
 const MIB: usize = 1 << 20;
 /// Commands of 1 MiB that each test offers.
@@ -49,12 +49,10 @@ async fn commands_that_were_given_up_are_released_while_they_wait_behind_another
     for command in &repeated {
         drop(raft.propose(GROUP, command.clone()));
     }
-    let release = async {
-        while repeated.iter().filter(|command| !command.is_unique()).count() > 1 {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(Duration::from_secs(10), release).await.expect("the leader holds only the last attempt");
+    let held = || repeated.iter().filter(|command| !command.is_unique()).count();
+    timeout(Duration::from_secs(10), eventually("a release", || held() <= 1))
+        .await
+        .expect("the leader holds only the last attempt");
 
     drop(paused);
     small.await.unwrap();

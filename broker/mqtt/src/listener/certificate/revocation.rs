@@ -170,7 +170,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // An unusable list disconnects nobody, so it must not hide a revocation on another list.
+        // Continue after an error about a list. Such an error closes no connection, but a revocation on another list must.
         let mut unusable = None;
         for verifier in self.required_for(own, intermediates) {
             match verifier.verify_client_cert(own, intermediates, now) {
